@@ -127,6 +127,20 @@ pub(crate) struct Array {
 }
 
 impl Array {
+    /// A file that holds nothing but `rows` little-endian keys of 64 bits.
+    pub fn of_keys(name: &str, source: Arc<InputFile>, rows: u64, signed: bool) -> Self {
+        Self {
+            name: name.into(),
+            element: Element::Integer { bytes: 8, signed },
+            written: if signed { "i64" } else { "u64" }.into(),
+            shape: vec![rows],
+            fortran: false,
+            swap: false,
+            source,
+            offset: 0,
+        }
+    }
+
     /// Describes the shape for error messages, as in `a 2-D array (3 x 4)`.
     pub fn axes(&self) -> String {
         let lengths: Vec<String> = self.shape.iter().map(u64::to_string).collect();
@@ -182,11 +196,9 @@ impl Array {
     }
 
     fn read_strings(&self, count: u64, bytes: u64, wide: bool) -> Result<Spool, FileError> {
+        let name = &self.name;
         if bytes > crate::limits::LINE_BYTES_MAX {
-            let why = format!(
-                "'{}' has strings of {bytes} B, longer than any id",
-                self.name
-            );
+            let why = format!("'{name}' has strings of {bytes} B, longer than any id");
             return Err(FileError::unsuitable(&self.source.path, why));
         }
         let mut ids = Spool::new(KeyType::String);
@@ -206,10 +218,9 @@ impl Array {
                 };
                 let Some(id) = id else {
                     let why = format!(
-                        "string {} of '{}' is not Unicode: name other keys by --keys, or say \
+                        "string {} of '{name}' is not Unicode: name other keys by --keys, or say \
                          --no-keys",
-                        ids.count(),
-                        self.name
+                        ids.count()
                     );
                     return Err(FileError::unsuitable(&self.source.path, why));
                 };
@@ -222,7 +233,13 @@ impl Array {
     }
 }
 
-/// Converts an integer of up to 8 bytes to a key. A negative integer becomes its two's complement.
+/// The size of an array of this shape, in the unit of `element`. `None` if that overflows.
+pub(crate) fn size_of_array(element: u64, shape: &[u64]) -> Option<u64> {
+    shape.iter().copied().try_fold(element, u64::checked_mul)
+}
+
+/// Converts an integer of up to 8 bytes to a `u64`. A negative integer becomes its two's
+/// complement.
 pub(crate) fn widen(word: &[u8], signed: bool, swap: bool) -> u64 {
     let mut bytes = [0; 8];
     bytes[..word.len()].copy_from_slice(word);

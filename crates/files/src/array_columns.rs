@@ -14,7 +14,7 @@ use super::columns::{self, Field, Kind, names};
 use super::element::Element;
 use super::limits::FILE_CHUNK_BYTES;
 use super::options::PlaneColumn;
-use super::rows::{Body, Decoder, KeySource, Keys, Selection, VALUES, width_of};
+use super::rows::{Body, Decoder, Keys, Selection, VALUES, width_of};
 use super::{Column, FileError, Form, KeysFrom, ReadOptions, RowFile, state};
 use crate::Spool;
 
@@ -61,12 +61,9 @@ pub(crate) fn open(
             && !state::is_state(&array.name)
     };
     let is_asked = |array: &&Array| {
-        options
-            .values
-            .iter()
-            .map(String::as_str)
-            .chain(options.tensor)
-            .any(|name| array.name.starts_with(name.trim_end_matches('*')))
+        let values = options.values.iter().map(String::as_str);
+        let mut names = values.chain(options.tensor);
+        names.any(|name| array.name.starts_with(name.trim_end_matches('*')))
     };
     let asked = arrays.iter().find(is_asked);
     let lengths: Vec<usize> = arrays
@@ -130,12 +127,8 @@ fn plane(
     rows: u64,
     options: &ReadOptions<'_>,
 ) -> Result<(Column, Body), FileError> {
-    let unsuitable = |why: String| {
-        FileError::unsuitable(
-            path,
-            format!("{why}; --values names the arrays of the rows"),
-        )
-    };
+    let unsuitable =
+        |why: String| FileError::unsuitable(path, why + "; --values names the arrays of the rows");
     let members = arrays.iter().map(|array| PlaneColumn {
         name: &array.name,
         element: array.element,
@@ -162,24 +155,17 @@ fn plane(
         parts.push(Part::of(array, own, bytes_of(array.element)));
         width += u64::from(own);
     }
-    let column = Column {
-        name: VALUES.into(),
-        dtype,
-        width: width_of(path, "it", width)?,
-        form,
-    };
+    let column = Column::new(VALUES, dtype, width_of(path, "it", width)?, form);
+    if form != Form::Double {
+        return Ok((column, Body::Positioned(parts)));
+    }
     let elements = arrays.iter().map(|array| array.element).collect();
-    Ok(match form {
-        Form::Double => (
-            column,
-            Body::Encoded(Box::new(Doubles {
-                parts,
-                elements,
-                rows,
-            })),
-        ),
-        _ => (column, Body::Positioned(parts)),
-    })
+    let doubles = Doubles {
+        parts,
+        elements,
+        rows,
+    };
+    Ok((column, Body::Encoded(Box::new(doubles))))
 }
 
 const fn bytes_of(element: Element) -> u32 {
@@ -256,10 +242,8 @@ pub(crate) fn keys(
     let bytes = bytes_of(array.element);
     let name = &array.name;
     let refuse = |why: String| {
-        FileError::unsuitable(
-            &array.source.path,
-            format!("{why}; for other keys, name a column by --keys, or say --no-keys"),
-        )
+        let why = format!("{why}; for other keys, name a column by --keys, or say --no-keys");
+        FileError::unsuitable(&array.source.path, why)
     };
     let part = [Part::of(array, 1, bytes)];
     let mut keys = Spool::new(KeyType::U64);
@@ -284,8 +268,5 @@ pub(crate) fn keys(
         }
     }
     bad.report(selection);
-    Ok(Keys {
-        source: KeySource::Read(keys),
-        column: Some(name.clone()),
-    })
+    Ok(Keys::read(keys, name))
 }

@@ -92,19 +92,13 @@ impl RowFile {
         let skipped = self.selection.skipped_rows.clone();
         let rows = self.rows - skipped.len() as u64;
         if rows == 0 {
-            return Err(FileError::unsuitable(
-                &self.path,
-                format!("none of its rows can be read: {first}"),
-            ));
+            let why = format!("none of its rows can be read: {first}");
+            return Err(FileError::unsuitable(&self.path, why));
         }
         if let Some(keys) = self.take_spooled_keys()? {
             self.keys.source = KeySource::Read(self.selection.kept_keys(keys)?);
         }
-        let kept_before = skipped
-            .iter()
-            .zip(0..)
-            .map(|(row, earlier)| row - earlier)
-            .collect();
+        let kept_before = Vec::from_iter((0..).zip(&skipped).map(|(earlier, row)| row - earlier));
         Ok(Self {
             path: self.path.clone(),
             rows,
@@ -132,10 +126,8 @@ impl Decoder for KeptRows {
         let stride = self.file.row_bytes();
         while !out.is_empty() {
             let skipped = self.kept_before.partition_point(|kept| *kept <= first);
-            let run = self
-                .kept_before
-                .get(skipped)
-                .map_or(u64::MAX, |kept| kept - first);
+            let next_gap = self.kept_before.get(skipped);
+            let run = next_gap.map_or(u64::MAX, |kept| kept - first);
             let rows = run.min((out.len() / stride) as u64);
             let piece;
             (piece, out) = out.split_at_mut(rows as usize * stride);

@@ -21,10 +21,7 @@ impl RowFile {
     /// Casts the planes to `to`. If `to` is `None`, only planes that are read as f64 are cast, to
     /// f32. `defers` is [`ReadOptions::defers_cast`](crate::ReadOptions::defers_cast).
     pub(crate) fn converted(self, to: Option<Dtype>, defers: bool) -> Result<Self, FileError> {
-        let has_doubles = self
-            .columns
-            .iter()
-            .any(|column| column.form == Form::Double);
+        let has_doubles = self.columns.iter().any(|own| own.form == Form::Double);
         match to.or(has_doubles.then_some(Dtype::F32)) {
             Some(dtype) => self.cast(dtype, defers),
             None => Ok(self),
@@ -38,11 +35,7 @@ impl RowFile {
             if column.is_state() {
                 column.clone()
             } else {
-                Column {
-                    dtype: to,
-                    form: Form::Plain,
-                    ..column.clone()
-                }
+                Column::new(&column.name, to, column.width, Form::Plain)
             }
         };
         let columns: Vec<Column> = self.columns.iter().map(cast).collect();
@@ -126,12 +119,8 @@ impl Buffers {
         exact.clear();
         floats.clear();
         if of.form == Form::Double {
-            exact.extend(
-                from.as_chunks()
-                    .0
-                    .iter()
-                    .map(|bytes| f64::from_le_bytes(*bytes)),
-            );
+            let (words, _) = from.as_chunks();
+            exact.extend(words.iter().copied().map(f64::from_le_bytes));
             floats.extend(exact.iter().map(|value| match to {
                 Dtype::F32 => *value as f32,
                 _ => round_to_odd(*value),

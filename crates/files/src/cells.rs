@@ -136,28 +136,20 @@ type Sparse<'a> = (usize, Vec<(Option<usize>, &'a str)>);
 /// Splits Spark's `(4,[0,2],[0.5,1.5])` or pgvector's `{1:0.5,3:1.5}/4`.
 fn sparse(cell: &str) -> Option<Sparse<'_>> {
     let most = ROW_BYTES_MAX as usize + 1;
-    if let Some((entries, size)) = cell
-        .strip_prefix('{')
-        .and_then(|rest| rest.rsplit_once("}/"))
-    {
+    let unbraced = cell.strip_prefix('{');
+    if let Some((entries, size)) = unbraced.and_then(|rest| rest.rsplit_once("}/")) {
         let entries = items(entries).take(most).map(|entry| {
             let (at, value) = entry.split_once(':').unwrap_or_default();
-            (
-                at.parse::<usize>().ok().and_then(|at| at.checked_sub(1)),
-                value,
-            )
+            let at = at.parse::<usize>().ok().and_then(|at| at.checked_sub(1));
+            (at, value)
         });
         return Some((size.parse().ok()?, entries.collect()));
     }
-    let (size, lists) = cell
-        .strip_prefix('(')?
-        .strip_suffix("])")?
-        .split_once(",[")?;
+    let inner = cell.strip_prefix('(')?.strip_suffix("])")?;
+    let (size, lists) = inner.split_once(",[")?;
     let (indices, values) = lists.split_once("],[")?;
-    let entries = items(indices)
-        .map(|at| at.parse().ok())
-        .zip(items(values))
-        .take(most);
+    let positions = items(indices).map(|at| at.parse().ok());
+    let entries = positions.zip(items(values)).take(most);
     (items(indices).count() == items(values).count())
         .then_some((size.parse().ok()?, entries.collect()))
 }
@@ -189,11 +181,9 @@ pub fn push_vector(cell: &str, row: &mut Vec<f32>) -> Result<(), String> {
         return Ok(());
     }
     if cell.contains("...") || cell.contains('…') {
-        return Err(
-            "has a vector that was shortened to '...' when it was printed: write the file \
-                    again from lists, or as parquet"
-                .into(),
-        );
+        let why = "has a vector that was shortened to '...' when it was printed: write the file \
+                   again from lists, or as parquet";
+        return Err(why.into());
     }
     for item in items(unbracketed(unwrapped(cell))?) {
         if row.len() - start == ROW_BYTES_MAX as usize {
@@ -231,10 +221,9 @@ pub(crate) fn list_kind(cell: &str) -> Option<Kind> {
     if cell.starts_with(['{', '(']) && sparse(cell).is_some() {
         return Some(Kind::Vector);
     }
-    if !items(bare)
-        .next()
-        .is_some_and(|item| is_item(item) || item.split(' ').next().is_some_and(is_item))
-    {
+    let begins_with_item =
+        |text: &str| is_item(text) || text.split(' ').next().is_some_and(is_item);
+    if !items(bare).next().is_some_and(begins_with_item) {
         let has_numbers = cell.match_indices('[').take(8).any(|(at, _)| {
             items(&cell[at + 1..])
                 .next()
@@ -248,6 +237,11 @@ pub(crate) fn list_kind(cell: &str) -> Option<Kind> {
     } else {
         Kind::List
     })
+}
+
+/// Whether a cell is a number or a list of numbers.
+pub(crate) fn has_values(cell: &str) -> bool {
+    is_number(cell) || list_kind(cell).is_some()
 }
 
 /// Converts a float to an integer key. Returns `None` unless it is whole and its magnitude is below
@@ -269,10 +263,8 @@ pub(crate) fn whole_number(cell: &str) -> Option<i64> {
                 .is_none_or(|(_, digits)| digits.len() >= exponent)
         }
     };
-    float_key(
-        cell.parse().ok().filter(|_| is_complete)?,
-        f64::MANTISSA_DIGITS,
-    )
+    let value = cell.parse().ok().filter(|_| is_complete)?;
+    float_key(value, f64::MANTISSA_DIGITS)
 }
 
 /// Whether a cell is an integer as programs print it. `007` and `+7` are text.
@@ -476,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_text_are_no_lists() {
+    fn numbers_and_text_are_not_taken_for_lists() {
         for cell in [
             "0,5",
             "1,234.5",

@@ -68,7 +68,7 @@ impl CheckpointWriter {
         }
         let hidden = if writer.renames_model { DENSE } else { MODEL };
         if writer.folder.join(hidden).exists() {
-            let why = "it is no part of the checkpoint, and is in the way: move it elsewhere";
+            let why = "it is not part of the checkpoint, and is in the way: move it elsewhere";
             return Err(FileError::unsuitable(&writer.folder.join(hidden), why));
         }
         Ok(writer)
@@ -88,10 +88,8 @@ impl CheckpointWriter {
         fs::create_dir_all(folder).map_err(FileError::io(folder))?;
         let mut writer = Self::lock(folder)?;
         if let Some(found) = visible_files(folder)?.first() {
-            let why = format!(
-                "it has '{}' already: name a new or empty folder",
-                name_of(found)
-            );
+            let name = name_of(found);
+            let why = format!("it has '{name}' already: name a new or empty folder");
             return Err(FileError::unsuitable(folder, why));
         }
         for (name, arrays) in kept {
@@ -103,11 +101,8 @@ impl CheckpointWriter {
             writer.files.push(file);
         }
         let mut replaced = BTreeSet::from([INDEX.to_owned(), MODEL.to_owned(), DENSE.to_owned()]);
-        replaced.extend(
-            crate::named_files(&model.file)
-                .iter()
-                .map(|own| name_of(own)),
-        );
+        let named = crate::named_files(&model.file);
+        replaced.extend(named.iter().map(|own| name_of(own)));
         for path in visible_files(folder_of(&model.file))? {
             if !replaced.contains(&name_of(&path)) {
                 let source = InputFile::open(&path)?;
@@ -123,10 +118,8 @@ impl CheckpointWriter {
         let lock = File::open(folder).map_err(FileError::io(folder))?;
         // Other errors mean that the file system cannot lock folders.
         if matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
-            return Err(FileError::unsuitable(
-                folder,
-                "another export is writing to it",
-            ));
+            let why = "another export is writing to it";
+            return Err(FileError::unsuitable(folder, why));
         }
         Ok(Self {
             folder: folder.to_owned(),
@@ -155,12 +148,8 @@ impl CheckpointWriter {
         self.list(name, tensors);
         let (header, starts) = safetensors::write(tensors, &[("format", "pt".into())]);
         let file = Pending::create(&self.folder.join(name), &header)?;
-        if let Some(last) = tensors
-            .iter()
-            .map(|tensor| tensor.bytes)
-            .sum::<u64>()
-            .checked_sub(1)
-        {
+        let data_bytes: u64 = tensors.iter().map(|tensor| tensor.bytes).sum();
+        if let Some(last) = data_bytes.checked_sub(1) {
             file.write(header.len() as u64 + last, &[0])?;
         }
         Ok((file, starts))
@@ -282,10 +271,8 @@ fn arrays_by_file(
     let mut files = BTreeMap::<_, Vec<Array>>::new();
     for name in Vec::from_iter(model.names().filter(|name| keeps(name)).map(String::from)) {
         let array = model.array(&name)?;
-        files
-            .entry(name_of(&array.source.path))
-            .or_default()
-            .push(array);
+        let file = name_of(&array.source.path);
+        files.entry(file).or_default().push(array);
     }
     for arrays in files.values_mut() {
         arrays.sort_by_key(|array| array.offset);
@@ -302,10 +289,8 @@ fn final_name(file: &str) -> &str {
 }
 
 fn name_of(path: &Path) -> String {
-    path.file_name()
-        .unwrap_or_default()
-        .to_string_lossy()
-        .into_owned()
+    let name = path.file_name().unwrap_or_default();
+    name.to_string_lossy().into_owned()
 }
 
 fn visible_files(folder: &Path) -> Result<Vec<PathBuf>, FileError> {

@@ -9,7 +9,7 @@ use mneme_proto::schema::{Dtype, KeyType, Plane, RowSchema, TableKind};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::FILE_CHUNK_BYTES;
-use crate::{Column, FileError, Form, Format, KeyColumn, RowKeys, RowWriter, Wanted};
+use crate::{Column, FileError, Format, KeyColumn, RowKeys, RowWriter, Wanted};
 
 /// The metadata key of the note, which describes the delta's table and snapshots.
 const NOTE: &str = "mneme.delta";
@@ -121,14 +121,9 @@ impl DeltaNote {
     }
 
     fn columns(&self, state: &[Column]) -> Vec<Column> {
-        let column = |plane: Plane| Column {
-            name: plane.name,
-            dtype: plane.dtype,
-            width: plane.width,
-            form: Form::Plain,
-        };
-        let planes = self.planes().into_iter().map(column);
-        planes.chain(state.iter().cloned()).collect()
+        let mut columns = Vec::from_iter(self.planes().iter().map(Column::from));
+        columns.extend_from_slice(state);
+        columns
     }
 
     /// Writes a delta. `state` are the columns of the optimizer state in its records.
@@ -144,7 +139,7 @@ impl DeltaNote {
         check_name(path)?;
         let is_mark = |plane: &&Plane| MARKS.iter().any(|(name, _)| *name == plane.name);
         if let Some(plane) = self.schema.planes.iter().find(is_mark) {
-            let why = format!("a plane named '{}' cannot stand in a delta", plane.name);
+            let why = format!("a delta cannot hold a plane named '{}'", plane.name);
             return Err(FileError::unsuitable(path, why));
         }
         let versioned = Versioned {
@@ -190,9 +185,8 @@ impl DeltaNote {
             ..Wanted::default()
         };
         let mut file = crate::open(path, &wanted)?;
-        let keys = file
-            .take_keys()?
-            .filter(|keys| keys.key_type() == self.key_type);
+        let keys = file.take_keys()?;
+        let keys = keys.filter(|keys| keys.key_type() == self.key_type);
         let Some(keys) = keys.filter(|_| file.columns() == self.columns(state)) else {
             let why = "its columns are not those that its note describes";
             return Err(FileError::malformed(path, "delta", why));

@@ -61,11 +61,8 @@ pub struct DuplicateKeys {
 
 impl DuplicateKeys {
     fn line(&self) -> String {
-        let named: Vec<String> = self
-            .named
-            .iter()
-            .map(|(key, a, b)| format!("key {key} at positions {a} and {b}"))
-            .collect();
+        let describe = |(key, a, b): &(String, _, _)| format!("key {key} at positions {a} and {b}");
+        let named = Vec::from_iter(self.named.iter().map(describe));
         let rest = self.total - self.named.len();
         let more = if rest > 0 {
             format!(" and {rest} more keys")
@@ -88,11 +85,10 @@ pub fn keep_mask(all: &RowKeys, policy: OnDuplicate) -> Result<Option<Vec<bool>>
     sorted.sort_by_key(|(entry, _)| entry.key);
     let mut search = Search::new(policy, all.key_type());
     let mut keep = None;
-    for dropped in sorted
-        .into_iter()
-        .filter_map(|(entry, at)| search.next(entry, at))
-    {
-        keep.get_or_insert_with(|| vec![true; all.numbers.len()])[dropped as usize] = false;
+    for (entry, at) in sorted {
+        if let Some(dropped) = search.next(entry, at) {
+            keep.get_or_insert_with(|| vec![true; all.numbers.len()])[dropped as usize] = false;
+        }
     }
     search.finish().map(|()| keep)
 }

@@ -77,10 +77,8 @@ impl Element {
     fn of_npy_text(kind: &str) -> Option<Self> {
         let length = kind.strip_prefix(['U', 'S'])?;
         let wide = kind.starts_with('U');
-        let bytes = length
-            .parse::<u32>()
-            .ok()?
-            .checked_mul(if wide { 4 } else { 1 })?;
+        let letter_bytes = if wide { 4 } else { 1 };
+        let bytes = length.parse::<u32>().ok()?.checked_mul(letter_bytes)?;
         (bytes > 0).then_some(Self::Text { bytes, wide })
     }
 
@@ -228,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn untyped_bytes_need_a_word() {
+    fn untyped_bytes_need_a_dtype() {
         let error = Element::Untyped(1)
             .row_dtype("<V1", None)
             .expect_err("untyped");

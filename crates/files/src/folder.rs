@@ -84,15 +84,12 @@ pub(crate) fn has_parquet_magic(path: &Path) -> bool {
 }
 
 fn names_in(folder: &Path) -> std::io::Result<Vec<(String, PathBuf)>> {
-    let entry = |entry: fs::DirEntry| {
-        (
-            entry.file_name().to_string_lossy().into_owned(),
-            entry.path(),
-        )
-    };
-    let mut names = fs::read_dir(folder)?
-        .map(|found| found.map(entry))
-        .collect::<Result<Vec<_>, _>>()?;
+    let mut names = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        names.push((name, entry.path()));
+    }
     names.sort_by(|a, b| (a.0.len(), &a.0).cmp(&(b.0.len(), &b.0)));
     Ok(names)
 }
@@ -101,14 +98,12 @@ fn names_in(folder: &Path) -> std::io::Result<Vec<(String, PathBuf)>> {
 /// deleted rows beside the current ones.
 fn refuse_table_format(folder: &Path) -> Result<(), FileError> {
     let metadata = names_in(&folder.join(ICEBERG)).unwrap_or_default();
+    let is_iceberg = |name: &str| name.contains(".metadata.json") || name == "version-hint.text";
     let format = if folder.join(DELTA).exists() {
         "a Delta Lake"
     } else if folder.join(HUDI).exists() {
         "a Hudi"
-    } else if metadata
-        .iter()
-        .any(|(name, _)| name.contains(".metadata.json") || name == "version-hint.text")
-    {
+    } else if metadata.iter().any(|(name, _)| is_iceberg(name)) {
         "an Iceberg"
     } else {
         return Ok(());
@@ -133,16 +128,14 @@ fn refuse_unfinished(folder: &Path, names: &[(String, PathBuf)]) -> Result<(), F
                 && !name.starts_with(['.', '_'])
                 && UNFINISHED.iter().any(|end| lower.ends_with(end))
     };
-    match names.iter().find(|(name, _)| is_unfinished(name)) {
-        None => Ok(()),
-        Some((name, _)) => {
-            let why = format!(
-                "'{name}' shows that its writer has not finished: wait for it, or delete \
-                 '{name}' if all parts are there"
-            );
-            Err(FileError::unsuitable(folder, why))
-        }
-    }
+    let Some((name, _)) = names.iter().find(|(name, _)| is_unfinished(name)) else {
+        return Ok(());
+    };
+    let why = format!(
+        "'{name}' shows that its writer has not finished: wait for it, or delete '{name}' if all \
+         parts are there"
+    );
+    Err(FileError::unsuitable(folder, why))
 }
 
 /// Whether a file is a parquet part. A copy such as `x.parquet.bak` is not a part.
@@ -165,10 +158,8 @@ fn walk(
     listing: &mut Listing,
 ) -> Result<(), FileError> {
     if depth > FOLDER_DEPTH_MAX {
-        return Err(FileError::unsuitable(
-            folder,
-            format!("it is more than {FOLDER_DEPTH_MAX} folders deep"),
-        ));
+        let why = format!("it is more than {FOLDER_DEPTH_MAX} folders deep");
+        return Err(FileError::unsuitable(folder, why));
     }
     refuse_table_format(folder)?;
     let names = names_in(folder).map_err(FileError::io(folder))?;
@@ -234,11 +225,8 @@ fn series_member(name: &str) -> Option<(&str, u64, u64)> {
         .or_else(|| name.rsplit_once("_of_"))?;
     let prefix = before.trim_end_matches(|c: char| c.is_ascii_digit());
     let total = after.split(|c: char| !c.is_ascii_digit()).next()?;
-    Some((
-        prefix,
-        before[prefix.len()..].parse().ok()?,
-        total.parse().ok()?,
-    ))
+    let number = before[prefix.len()..].parse().ok()?;
+    Some((prefix, number, total.parse().ok()?))
 }
 
 /// Checks that each series of numbered parts is complete. It may count from 0 or from 1.
@@ -256,10 +244,7 @@ fn check_series(names: &[&str]) -> Result<(), String> {
         let first = u64::from(!numbers.contains(&0) && numbers.contains(&total));
         let missing =
             (first..total.saturating_add(first)).filter(|number| !numbers.contains(number));
-        let missing: Vec<String> = missing
-            .take(3)
-            .map(|number| format!("{number:05}"))
-            .collect();
+        let missing = Vec::from_iter(missing.take(3).map(|number| format!("{number:05}")));
         if !missing.is_empty() {
             let found = numbers.len();
             let missing = listed(missing.iter().map(String::as_str));

@@ -6,9 +6,8 @@ use std::path::Path;
 
 use mneme_proto::schema::Dtype;
 
-use super::array::{Array, InputFile, Part};
-use super::element::Element;
-use super::rows::{Body, Keys, RowFile, Selection, VALUES, width_of};
+use super::array::{Array, InputFile};
+use super::rows::{Keys, RowFile, VALUES, width_of};
 use super::{Column, FileError, Form};
 
 const FORMAT: &str = "HugeCTR";
@@ -39,30 +38,10 @@ pub(crate) fn open(folder: &Path) -> Result<RowFile, FileError> {
             "'{ROWS_FILE}' has {row_bytes} B, no whole number of f32 for each of {rows} keys"
         )));
     }
-    let column = Column {
-        form: Form::Plain,
-        name: VALUES.into(),
-        dtype: Dtype::F32,
-        width: width_of(folder, "it", row_bytes / rows / 4)?,
-    };
-    Ok(RowFile {
-        path: folder.to_owned(),
-        rows,
-        body: Body::Positioned(vec![Part::whole_rows(&vectors, column.bytes())]),
-        selection: Selection {
-            signed_keys: true,
-            ..Selection::default()
-        },
-        columns: vec![column],
-        keys: Keys::sole(Array {
-            name: KEY_FILE.into(),
-            element: Element::I64,
-            written: "i64".into(),
-            shape: vec![rows],
-            fortran: false,
-            swap: false,
-            source: keys,
-            offset: 0,
-        }),
-    })
+    let width = width_of(folder, "it", row_bytes / rows / 4)?;
+    let column = Column::new(VALUES, Dtype::F32, width, Form::Plain);
+    let mut file = RowFile::of_whole_rows(folder, &vectors, rows, vec![column]);
+    file.keys = Keys::sole(Array::of_keys(KEY_FILE, keys, rows, true));
+    file.selection.signed_keys = true;
+    Ok(file)
 }

@@ -8,6 +8,8 @@ use super::array::InputFile;
 /// The UTF-8 byte order mark, which some editors write.
 const MARK: &[u8] = b"\xEF\xBB\xBF";
 
+pub(crate) const UTF_16: &str = "it is UTF-16: save it as UTF-8";
+
 /// The text of a document of at most `bytes_max` bytes, without a byte order mark.
 ///
 /// # Errors
@@ -21,8 +23,7 @@ pub fn read_json(path: &Path, format: &'static str, bytes_max: u64) -> Result<Ve
     let mut text = vec![0; source.bytes as usize]; // bounded just now
     source.read(&mut text, 0)?;
     if text.starts_with(b"\xFF\xFE") || text.starts_with(b"\xFE\xFF") {
-        let why = "it is UTF-16: save it as UTF-8";
-        return Err(FileError::malformed(path, format, why));
+        return Err(FileError::malformed(path, format, UTF_16));
     }
     if text.starts_with(MARK) {
         text.drain(..MARK.len());

@@ -14,11 +14,11 @@
 //! [`columns`], and one reader of vectors in text, [`cells`]. `folder` lists the parts of a folder.
 //! A [`delta`] holds the rows that differ between two snapshots.
 //!
-//! A file is checked as a whole (header,
-//! shapes, dtypes, sizes, overlaps, holes, checksums) when it is opened, before anybody has stored
-//! a row of it; after that its rows are streamed. This crate knows nothing of clusters:
-//! `mneme_admin` and the command line call this crate. One chunk of rows is in memory. Keys go to a
-//! `spool`, and through the `sorter` where their order or their duplicates matter.
+//! A file is checked as a whole (header, shapes, dtypes, sizes, overlaps, holes, checksums) when it
+//! is opened, before anybody has stored a row of it; after that its rows are streamed. This crate
+//! knows nothing of clusters: `mneme_admin` and the command line call this crate. One chunk of rows
+//! is in memory. Keys go to a `spool`, and through the `sorter` where their order or their
+//! duplicates matter.
 
 #![forbid(unsafe_code)]
 
@@ -65,7 +65,7 @@ mod zip;
 
 use std::path::{Path, PathBuf};
 
-use mneme_proto::schema::{Dtype, KeyType};
+use mneme_proto::schema::{Dtype, KeyType, Plane};
 use mneme_proto::table_options::RowSeed;
 
 pub use checkpoint::Checkpoint;
@@ -88,6 +88,8 @@ pub use {
     spool::{Entry, Spool, SpoolReader},
 };
 
+#[cfg(feature = "parquet")]
+use self::parquet::keys_of as parquet_keys;
 use array::InputFile;
 
 /// Why a file cannot be read or written. The message is one line: the file, the fault, the remedy.
@@ -102,7 +104,7 @@ pub enum FileError {
         source: std::io::Error,
     },
     /// Not a file of its format, or a damaged one.
-    #[error("{} is no valid {format} file: {why}", path.display())]
+    #[error("{} is not a valid {format} file: {why}", path.display())]
     Malformed {
         /// The file.
         path: PathBuf,
@@ -207,14 +209,11 @@ impl Format {
         let name = name.to_ascii_lowercase();
         let unpacked = name.strip_suffix(".gz").unwrap_or(&name);
         let found = of_name.into_iter().find(|(end, _)| name.ends_with(end));
-        let found = found.or_else(|| {
-            streamed
-                .into_iter()
-                .find(|(end, _)| unpacked.ends_with(end))
-        });
+        let is_streamed = |(end, _): &(&str, Self)| unpacked.ends_with(end);
+        let found = found.or_else(|| streamed.into_iter().find(is_streamed));
         found.map(|(_, format)| format).ok_or_else(|| {
-            let why = "its name tells no known format: use FILE.safetensors, .npy, .npz, \
-                       .parquet, or to import also .csv, .tsv, .txt, .vec, .emb, .bin, a \
+            let why = "its extension is not that of a known format: use FILE.safetensors, .npy, \
+                       .npz, .parquet, or to import also .csv, .tsv, .txt, .vec, .emb, .bin, a \
                        .safetensors.index.json, a manifest FILE.json or a folder";
             FileError::unsuitable(path, why)
         })
@@ -225,16 +224,14 @@ impl Format {
         let about = std::fs::metadata(path).map_err(FileError::io(path))?;
         if about.is_file() {
             // Hive's parts have no extension, and pandas suggests `.parquet.gzip`.
-            let by_content = |error| {
-                folder::has_parquet_magic(path)
-                    .then_some(Self::Parquet)
-                    .ok_or(error)
+            return match Self::of(path) {
+                Err(_) if folder::has_parquet_magic(path) => Ok((Self::Parquet, path.to_owned())),
+                named => Ok((named?, path.to_owned())),
             };
-            return Ok((Self::of(path).or_else(by_content)?, path.to_owned()));
         }
         if !about.is_dir() {
-            let why = "it is neither a file nor a folder: files are read at many places, so a \
-                       stream has to be saved first";
+            let why = "it is neither a file nor a folder: reading needs random access, so save the \
+                       stream to a file first";
             return Err(FileError::unsuitable(path, why));
         }
         let inside = [
@@ -345,7 +342,7 @@ fn open_as(
     let tensors = |arrays: Vec<array::Array>| RowFile::of_arrays(path, &arrays, options, false);
     let has_arrays = [Format::Safetensors, Format::SafetensorsIndex, Format::Npz];
     if options.beside.is_some() && !has_arrays.contains(&format) {
-        let why = "rows of two tensors come as safetensors or npz";
+        let why = "rows from two tensors need a safetensors or npz file";
         return Err(FileError::unsuitable(path, why));
     }
     match format {
@@ -360,18 +357,16 @@ fn open_as(
         }
         Format::SafetensorsIndex => {
             let only = options.values.first().filter(|_| options.values.len() == 1);
-            let tensor = options.tensor.or(only.map(String::as_str));
-            tensors(sharded::arrays(
-                file,
-                &Wanted {
-                    tensor,
-                    ..options.wanted
-                },
-            )?)
+            let mut wanted = options.wanted;
+            wanted.tensor = wanted.tensor.or(only.map(String::as_str));
+            tensors(sharded::arrays(file, &wanted)?)
         }
         Format::Npz => open_npz(path, options),
         Format::Npy => alone("an npy file").and_then(|()| tensors(vec![npy_array(file)?])),
-        Format::Parquet => open_parquet(file, options),
+        #[cfg(feature = "parquet")]
+        Format::Parquet => parquet::open(file, options),
+        #[cfg(not(feature = "parquet"))]
+        Format::Parquet => Err(no_parquet(file)),
         Format::Parts => open_parts(path, options),
         Format::Delimited => text::delimited::open(path, options),
         Format::Words => {
@@ -394,14 +389,13 @@ fn open_as(
 
 fn open_npz(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError> {
     let mut arrays = npz::arrays(path)?;
-    let seed = arrays
-        .iter()
-        .position(|array| array.name == rows::ROW_SEED && array.shape == [2]);
-    let seed = seed
-        .map(|at| arrays.remove(at).read_keys()?.into_keys())
-        .transpose()?;
-    let mark = arrays.iter().position(|array| array.name == CATCH_UP);
-    let mark = mark.map(|at| arrays.remove(at));
+    let mut take = |is_wanted: fn(&array::Array) -> bool| {
+        let at = arrays.iter().position(is_wanted)?;
+        Some(arrays.remove(at))
+    };
+    let seed = take(|array| array.name == rows::ROW_SEED && array.shape == [2]);
+    let seed = seed.map(|own| own.read_keys()?.into_keys()).transpose()?;
+    let mark = take(|array| array.name == CATCH_UP);
     let mut rows = match array_columns::open(path, &arrays, options)? {
         Some(rows) => rows,
         None => RowFile::of_arrays(path, &arrays, options, true)?,
@@ -468,7 +462,8 @@ impl Doubt {
     pub fn guess(self, key_type: KeyType) -> Option<String> {
         match self {
             Self::Column(column) => Some(format!(
-                "it has no column `keys`, and '{column}' may not be the right one: name that `keys`"
+                "it has no column `keys`, and '{column}' may not be the key column: rename the key \
+                 column to `keys`"
             )),
             Self::FirstLine => (key_type == KeyType::String).then(|| {
                 "it has no column `keys`, and its first line may be a header or a key: add that \
@@ -479,26 +474,8 @@ impl Doubt {
     }
 }
 
-#[cfg(feature = "parquet")]
-fn parquet_keys(
-    path: &Path,
-    doubt: &mut Option<Doubt>,
-) -> Result<Option<(Spool, bool)>, FileError> {
-    parquet::keys_of(path, doubt)
-}
-
 #[cfg(not(feature = "parquet"))]
 fn parquet_keys(path: &Path, _: &mut Option<Doubt>) -> Result<Option<(Spool, bool)>, FileError> {
-    Err(no_parquet(path))
-}
-
-#[cfg(feature = "parquet")]
-fn open_parquet(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError> {
-    parquet::open(path, options)
-}
-
-#[cfg(not(feature = "parquet"))]
-fn open_parquet(path: &Path, _: &ReadOptions<'_>) -> Result<RowFile, FileError> {
     Err(no_parquet(path))
 }
 
@@ -517,6 +494,7 @@ fn open_parts(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileErr
         );
         return Err(FileError::unsuitable(path, why));
     }
+
     #[cfg(feature = "parquet")]
     return parquet::parts::open(path, &listing, options);
     #[cfg(not(feature = "parquet"))]
@@ -554,13 +532,11 @@ fn npy_array(path: &Path) -> Result<array::Array, FileError> {
 /// [`FileError`] when the file is damaged or holds something else.
 pub fn read_keys(path: &Path) -> Result<Vec<u64>, FileError> {
     if Format::of(path)? != Format::Npy {
-        return Err(FileError::unsuitable(path, "keys come as FILE.npy"));
+        return Err(FileError::unsuitable(path, "keys must be in a .npy file"));
     }
-    let keys = npy_array(path)?
-        .read_keys()?
-        .into_keys()?
-        .into_type(KeyType::U64);
-    keys.map(|keys| keys.numbers)
+    let keys = npy_array(path)?.read_keys()?.into_keys()?;
+    keys.into_type(KeyType::U64)
+        .map(|keys| keys.numbers)
         .map_err(|_| FileError::unsuitable(path, "it holds strings, and integers are wanted"))
 }
 
@@ -590,7 +566,22 @@ pub enum Form {
     Count,
 }
 
+impl From<&Plane> for Column {
+    fn from(plane: &Plane) -> Self {
+        Self::new(&plane.name, plane.dtype, plane.width, Form::Plain)
+    }
+}
+
 impl Column {
+    fn new(name: impl Into<String>, dtype: Dtype, width: u32, form: Form) -> Self {
+        Self {
+            name: name.into(),
+            dtype,
+            width,
+            form,
+        }
+    }
+
     /// Whether it is optimizer state and no plane.
     #[must_use]
     pub const fn is_state(&self) -> bool {
@@ -617,12 +608,10 @@ impl Column {
 pub fn listed<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     let rest = names.len().saturating_sub(crate::limits::NAMES_LISTED_MAX);
     let first: Vec<&str> = names.take(crate::limits::NAMES_LISTED_MAX).collect();
-    let more = if rest > 0 {
-        format!(" and {rest} more")
-    } else {
-        String::new()
-    };
-    format!("{}{more}", first.join(", "))
+    match rest {
+        0 => first.join(", "),
+        _ => format!("{} and {rest} more", first.join(", ")),
+    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::array::{Array, InputFile};
+use super::array::{Array, InputFile, size_of_array};
 use super::element::Element;
 use super::{FileError, rows};
 use crate::limits::NPY_HEADER_BYTES_MAX;
@@ -76,12 +76,9 @@ fn check_size(header: &Header, bytes: u64) -> Result<(), String> {
     let Some(element) = element.and_then(|element| element.checked_mul(unit)) else {
         return Ok(());
     };
-    let want = header
-        .shape
-        .iter()
-        .try_fold(element, |product, &axis| product.checked_mul(axis))
+    let want = size_of_array(element, &header.shape)
         .and_then(|bytes| bytes.checked_add(header.data_offset))
-        .ok_or_else(|| format!("{:?} has no size in 64 bits", header.shape))?;
+        .ok_or_else(|| format!("{:?} has a size that overflows 64 bits", header.shape))?;
     if want == bytes {
         return Ok(());
     }
@@ -242,25 +239,19 @@ impl<'a> Literal<'a> {
 
     fn number(&mut self) -> Result<u64, String> {
         self.rest = self.rest.trim_start();
-        let end = self
-            .rest
-            .find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(self.rest.len());
-        let (digits, rest) = self.rest.split_at(end);
+        let rest = self.rest.trim_start_matches(|c: char| c.is_ascii_digit());
+        let digits = &self.rest[..self.rest.len() - rest.len()];
         // Python 2 wrote long integers with the suffix `L`.
         self.rest = rest.strip_prefix('L').unwrap_or(rest);
         digits
             .parse()
-            .map_err(|_| "an axis of its 'shape' is no number of 64 bits".into())
+            .map_err(|_| "an axis of its 'shape' is not a 64-bit number".into())
     }
 
     fn string(&mut self) -> Result<&'a str, String> {
         let rest = self.rest.trim_start();
-        let quote = rest
-            .chars()
-            .next()
-            .filter(|c| matches!(c, '\'' | '"'))
-            .ok_or("its header is not a dict of strings")?;
+        let quote = rest.chars().next().filter(|c| matches!(c, '\'' | '"'));
+        let quote = quote.ok_or("its header is not a dict of strings")?;
         let (text, rest) = rest[1..]
             .split_once(quote)
             .ok_or("its header has a string without an end")?;
@@ -272,14 +263,9 @@ impl<'a> Literal<'a> {
     }
 
     fn eat(&mut self, wanted: char) -> bool {
-        let rest = self.rest.trim_start();
-        match rest.strip_prefix(wanted) {
-            Some(rest) => {
-                self.rest = rest;
-                true
-            }
-            None => false,
-        }
+        let rest = self.rest.trim_start().strip_prefix(wanted);
+        self.rest = rest.unwrap_or(self.rest);
+        rest.is_some()
     }
 
     fn expect(&mut self, wanted: char) -> Result<(), String> {
@@ -328,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_header_is_refused() {
+    fn malformed_headers_are_refused() {
         for text in [
             "",
             "{",

@@ -33,23 +33,19 @@ pub(crate) fn arrays(path: &Path) -> Result<Vec<Array>, FileError> {
 }
 
 fn array(source: &Arc<InputFile>, member: &ZipMember, name: &str) -> Result<Array, FileError> {
-    let damaged = |why: String| {
-        let why = format!("member '{}' {why}", member.name);
-        FileError::malformed(&source.path, "npz", why)
-    };
     let mut crc = crc32fast::Hasher::new();
     let (placed, offset) = match member.method {
         Method::Stored => {
-            source.for_each_piece(member.span.start, member.bytes, |piece| {
+            source.for_each_piece(member.start, member.bytes, |piece| {
                 crc.update(piece);
                 Ok(())
             })?;
-            (Arc::clone(source), member.span.start)
+            (Arc::clone(source), member.start)
         }
         Method::Deflated => (unpack(source, member, &mut crc)?, 0),
     };
     if crc.finalize() != member.crc {
-        return Err(damaged("does not match its checksum".into()));
+        return Err(member.damaged(source, "does not match its checksum"));
     }
     let mut array = npy::array(&placed, offset, member.bytes)?;
     name.clone_into(&mut array.name);
@@ -62,17 +58,13 @@ fn unpack(
     member: &ZipMember,
     crc: &mut crc32fast::Hasher,
 ) -> Result<Arc<InputFile>, FileError> {
-    let damaged = |why: &str| {
-        let why = format!("member '{}' {why}", member.name);
-        FileError::malformed(&source.path, "npz", why)
-    };
-    let kept = member.span.end - member.span.start;
-    if member.bytes / DEFLATE_RATIO_MAX > kept {
+    let damaged = |why| member.damaged(source, why);
+    if member.bytes / DEFLATE_RATIO_MAX > member.stored_bytes {
         return Err(damaged("claims more bytes than deflate can pack"));
     }
     let packed = Span {
         source,
-        left: member.span.clone(),
+        left: member.start..member.end(),
     };
     // Allow one extra byte, to detect a member that is longer than it claims.
     let mut unpacked = DeflateDecoder::new(packed).take(member.bytes.saturating_add(1));
@@ -83,14 +75,14 @@ fn unpack(
         let count = match unpacked.read(&mut piece) {
             Ok(0) => break,
             Ok(count) => count,
-            Err(_) => return Err(damaged("is not deflated as it should be")),
+            Err(_) => return Err(damaged("has invalid deflate data")),
         };
         crc.update(&piece[..count]);
         bytes += count as u64;
         write(&mut file, &piece[..count]).map_err(FileError::io(&source.path))?;
     }
     if bytes != member.bytes {
-        return Err(damaged("unpacks to another length than its own"));
+        return Err(damaged("unpacks to another length than it declares"));
     }
     InputFile::of(&source.path, file)
 }

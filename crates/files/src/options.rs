@@ -78,21 +78,16 @@ pub struct ReadOptions<'a> {
 }
 
 impl ReadOptions<'_> {
-    /// What a file without rows is read as. `why` refuses it.
+    /// The result of reading a file without rows. Without known planes, it is an error with the
+    /// text `why`.
     pub(crate) fn empty_file(&self, path: &Path, why: &str) -> Result<RowFile, FileError> {
         let planes = self
             .planes_of_empty
             .ok_or_else(|| FileError::unsuitable(path, why))?;
-        let column = |plane: &Plane| Column {
-            name: plane.name.clone(),
-            dtype: plane.dtype,
-            width: plane.width,
-            form: Form::Plain,
-        };
         Ok(RowFile {
             path: path.to_owned(),
             rows: 0,
-            columns: planes.iter().map(column).collect(),
+            columns: planes.iter().map(Column::from).collect(),
             keys: Keys {
                 source: KeySource::Read(Spool::new(self.key_type.unwrap_or_default())),
                 column: None,
@@ -176,10 +171,8 @@ impl<'a> ReadOptions<'a> {
                     alone(member).map_err(|why| why + ", and --values leaves columns out")?;
                 }
                 _ => {
-                    return Err(about(
-                        member,
-                        format!("are {}, and do not mix with others", member.written),
-                    ));
+                    let why = format!("are {}, and do not mix with others", member.written);
+                    return Err(about(member, why));
                 }
             }
         }

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use super::array::{InputFile, Part};
-use super::rows::{Body, Keys};
+use super::rows::{Body, KeySource};
 use super::{FileError, RowFile, read_ahead};
 
 impl RowFile {
@@ -16,11 +16,8 @@ impl RowFile {
     /// # Errors
     /// [`FileError::Io`], of the file or of the temporary one.
     pub fn order(&mut self, ids: &[u64], keep: Option<&[bool]>) -> Result<(), FileError> {
-        self.order_by(|at| {
-            Ok(keep
-                .is_none_or(|keep| keep[at as usize])
-                .then(|| ids[at as usize]))
-        })
+        let is_kept = |at: u64| keep.is_none_or(|keep| keep[at as usize]);
+        self.order_by(|at| Ok(is_kept(at).then(|| ids[at as usize])))
     }
 
     /// As [`RowFile::order`]. `id_of` gets each position in turn, and returns `None` to leave its
@@ -38,19 +35,14 @@ impl RowFile {
         };
         let ordered = tempfile::tempfile().map_err(failed)?;
         read_ahead(self, |first, rows| {
-            let ids: Result<Vec<_>, _> = (first..)
-                .take(rows.len() / stride)
-                .map(&mut id_of)
-                .collect();
+            let positions = (first..).take(rows.len() / stride);
+            let ids: Result<Vec<_>, _> = positions.map(&mut id_of).collect();
             write(&ordered, &ids?, &rows, stride).map_err(failed)
         })?;
         let source = InputFile::of(&path, ordered)?;
         self.rows = source.bytes / stride as u64;
         self.body = Body::Positioned(vec![Part::whole_rows(&source, stride)]);
-        self.keys = Keys {
-            column: self.keys.column.take(),
-            ..Keys::default()
-        };
+        self.keys.source = KeySource::None;
         Ok(())
     }
 }
@@ -72,7 +64,7 @@ mod tests {
     use crate::{Wanted, open};
 
     #[test]
-    fn rows_go_to_the_places_of_their_ids() {
+    fn rows_are_ordered_by_their_ids() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("rows.npy");
         let header = crate::npy::write("|u1", &[5, 2]);

@@ -126,7 +126,7 @@ pub(crate) fn behind_links(path: &Path) -> std::io::Result<PathBuf> {
     match std::fs::metadata(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
         Ok(about) if !about.is_file() && !about.is_dir() => {
-            return Err(std::io::Error::other("it is no regular file"));
+            return Err(std::io::Error::other("it is not a regular file"));
         }
         _ => (),
     }

@@ -25,9 +25,8 @@ use std::sync::Arc;
 use mneme_proto::schema::Dtype;
 use serde::Deserialize;
 
-use super::array::{Array, InputFile, Part};
-use super::element::Element;
-use super::rows::{Body, KEYS, Keys, RowFile, Selection, VALUES, width_of};
+use super::array::{Array, InputFile};
+use super::rows::{KEYS, Keys, RowFile, VALUES, width_of};
 use super::sharded::is_plain_name;
 use super::{Column, FileError, Form, read_json};
 use crate::limits::MANIFEST_BYTES_MAX;
@@ -96,27 +95,12 @@ pub(crate) fn open(path: &Path) -> Result<RowFile, FileError> {
     let columns = columns(path, &manifest)?;
     let row_bytes: usize = columns.iter().map(Column::bytes).sum();
     let values = beside(path, &manifest.values, manifest.rows, row_bytes)?;
-    let keys = match &manifest.keys {
-        Some(file) => Keys::sole(Array {
-            name: KEYS.into(),
-            element: Element::U64,
-            written: "u64".into(),
-            shape: vec![manifest.rows],
-            fortran: false,
-            swap: false,
-            source: beside(path, file, manifest.rows, 8)?,
-            offset: 0,
-        }),
-        None => Keys::default(),
-    };
-    Ok(RowFile {
-        path: path.to_owned(),
-        rows: manifest.rows,
-        columns,
-        selection: Selection::default(),
-        keys,
-        body: Body::Positioned(vec![Part::whole_rows(&values, row_bytes)]),
-    })
+    let mut file = RowFile::of_whole_rows(path, &values, manifest.rows, columns);
+    if let Some(keys) = &manifest.keys {
+        let source = beside(path, keys, manifest.rows, 8)?;
+        file.keys = Keys::sole(Array::of_keys(KEYS, source, manifest.rows, false));
+    }
+    Ok(file)
 }
 
 fn columns(path: &Path, manifest: &Manifest) -> Result<Vec<Column>, FileError> {
@@ -131,12 +115,7 @@ fn columns(path: &Path, manifest: &Manifest) -> Result<Vec<Column>, FileError> {
             let why = format!("plane '{name}' has rows of {dim} elements");
             return Err(FileError::unsuitable(path, why));
         }
-        Ok(Column {
-            form: Form::Plain,
-            name: name.to_owned(),
-            dtype,
-            width,
-        })
+        Ok(Column::new(name, dtype, width, Form::Plain))
     };
     match (&manifest.dtype, manifest.dim, &manifest.planes) {
         (Some(dtype), Some(dim), None) => Ok(vec![column(VALUES, dtype, dim)?]),
@@ -161,7 +140,7 @@ fn beside(
     let malformed = |why: String| FileError::malformed(manifest, FORMAT, why);
     let name = &of.file;
     if !is_plain_name(name) {
-        let why = format!("{name:?} is no name of a file beside it");
+        let why = format!("{name:?} is not the name of a file in its folder");
         return Err(malformed(why));
     }
     let source = InputFile::open(&manifest.with_file_name(name))?;

@@ -90,18 +90,15 @@ impl RowKeys {
             (None, KeyType::String) => Ok(Self::of_strings(
                 self.numbers.iter().map(u64::to_string).collect(),
             )),
-            (Some(ids), KeyType::U64) => ids
-                .iter()
-                .map(|id| Self::integer_of(id))
-                .collect::<Result<Vec<_>, _>>()
-                .map(Self::from),
-            (Some(ids), KeyType::String) => match ids.iter().position(|id| id.len() > ID_BYTES_MAX)
-            {
-                Some(at) => Err(format!(
-                    "the id at position {at} is longer than {ID_BYTES_MAX} B"
-                )),
-                None => Ok(self),
-            },
+            (Some(ids), KeyType::U64) => {
+                let numbers = ids.iter().map(|id| Self::integer_of(id));
+                Ok(numbers.collect::<Result<Vec<_>, _>>()?.into())
+            }
+            (Some(ids), KeyType::String) => {
+                let too_long = ids.iter().position(|id| id.len() > ID_BYTES_MAX);
+                let why = |at| format!("the id at position {at} is longer than {ID_BYTES_MAX} B");
+                too_long.map(why).map_or(Ok(self), Err)
+            }
         }
     }
 }
@@ -143,14 +140,14 @@ pub fn is_padded(id: &str) -> bool {
     id.trim() != id || id.len() > 2 && id.starts_with('"') && id.ends_with('"')
 }
 
-/// The warning about so many ids for which [`is_padded`] holds.
+/// The warning about this number of ids for which [`is_padded`] holds.
 #[must_use]
 pub fn padded_warning(ids: u64) -> Option<String> {
     let plural = if ids == 1 { "" } else { "s" };
     (ids > 0).then(|| {
         format!(
-            "blanks or quotes around {ids} id{plural} count as part of the id: if they are not, \
-             repeat this without them"
+            "blanks or quotes around {ids} id{plural} count as part of the id: if that is not \
+             intended, remove them and run this again"
         )
     })
 }

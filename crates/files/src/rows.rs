@@ -2,11 +2,12 @@
 
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use mneme_proto::schema::Dtype;
 use mneme_proto::table_options::RowSeed;
 
-use super::array::{Array, Part};
+use super::array::{Array, InputFile, Part};
 use super::columns::{Choice, Field, KeysFrom};
 use super::{Column, FileError, RowKeys, Wanted};
 use crate::Spool;
@@ -68,12 +69,9 @@ pub struct Selection {
 
 impl Selection {
     pub(crate) fn of(fields: &[Field], choice: &Choice) -> Self {
+        let name = |at: &usize| fields[*at].name.clone();
         Self {
-            value_columns: choice
-                .values
-                .iter()
-                .map(|at| fields[*at].name.clone())
-                .collect(),
+            value_columns: choice.values.iter().map(name).collect(),
             element_names: choice.element_names.clone(),
             left_out: choice.left_out.clone(),
             other_ids: choice.other_ids.clone(),
@@ -105,6 +103,14 @@ pub(crate) enum KeySource {
 }
 
 impl Keys {
+    /// Keys that have been read from this column.
+    pub fn read(keys: Spool, column: &str) -> Self {
+        Self {
+            source: KeySource::Read(keys),
+            column: Some(column.into()),
+        }
+    }
+
     /// The keys of a format in which only one array can hold them.
     pub fn sole(array: Array) -> Self {
         Self {
@@ -133,6 +139,24 @@ pub(crate) trait Decoder: Debug + Send {
 }
 
 impl RowFile {
+    /// The rows of a file that holds nothing else, without keys.
+    pub(crate) fn of_whole_rows(
+        path: &Path,
+        source: &Arc<InputFile>,
+        rows: u64,
+        columns: Vec<Column>,
+    ) -> Self {
+        let row_bytes = columns.iter().map(Column::bytes).sum();
+        Self {
+            path: path.to_owned(),
+            rows,
+            columns,
+            keys: Keys::default(),
+            selection: Selection::default(),
+            body: Body::Positioned(vec![Part::whole_rows(source, row_bytes)]),
+        }
+    }
+
     /// Rows in the file.
     #[must_use]
     pub const fn rows(&self) -> u64 {
@@ -211,7 +235,9 @@ impl RowFile {
         match wanted.keys {
             KeysFrom::Position => self.keys = Keys::default(),
             KeysFrom::Column(name) if self.key_column() != Some(name) => {
-                let why = format!("it has no column '{name}': keys of such files are a FILE.npy");
+                let why = format!(
+                    "it has no column '{name}': for this format, give the keys in a .npy file"
+                );
                 return Err(FileError::unsuitable(&self.path, why));
             }
             _ => (),
@@ -229,6 +255,18 @@ impl RowFile {
         }
         Ok(self)
     }
+}
+
+/// Counts the rows that a writer is given.
+///
+/// # Panics
+/// If `rows` are not whole rows, or `keys` has not exactly one key for each row of a keyed file.
+pub(crate) fn count_rows(keys: &RowKeys, is_keyed: bool, rows: &[u8], stride: usize) -> usize {
+    let count = rows.len() / stride;
+    assert_eq!(rows.len() % stride, 0, "whole rows");
+    let wanted = if is_keyed { count } else { 0 };
+    assert_eq!(keys.numbers.len(), wanted, "a key for each keyed row");
+    count
 }
 
 /// Converts a row's element count to `u32`. Fails if it is 0 or too large.

@@ -14,7 +14,7 @@ use serde::de::value::{Error as WordError, StrDeserializer};
 use serde::de::{Deserializer, IntoDeserializer, MapAccess, Visitor};
 
 use super::FileError;
-use super::array::{Array, InputFile};
+use super::array::{Array, InputFile, size_of_array};
 use super::element::Element;
 use crate::limits::SAFETENSORS_HEADER_BYTES_MAX;
 
@@ -63,11 +63,8 @@ pub(crate) fn arrays(path: &Path) -> Result<Vec<Array>, FileError> {
     let source = InputFile::open(path)?;
     let json = header(&source)?;
     let mut arrays = parse(&json, &source).map_err(malformed)?;
-    for array in arrays
-        .iter_mut()
-        .filter(|a| a.name == STRING_IDS && a.written == "U8")
-    {
-        if let [rows, bytes @ 1..=0xFFFF] = array.shape[..] {
+    for array in arrays.iter_mut().filter(|own| own.name == STRING_IDS) {
+        if let ("U8", &[rows, bytes @ 1..=0xFFFF]) = (&*array.written, &array.shape[..]) {
             array.element = Element::Text {
                 bytes: bytes as u32,
                 wide: false,
@@ -104,7 +101,7 @@ fn parse(json: &[u8], source: &Arc<InputFile>) -> Result<Vec<Array>, String> {
             return Err(format!("tensor '{name}' overlaps {before}"));
         }
         if from > end {
-            return Err(format!("{} B of nothing after {before}", from - end));
+            return Err(format!("a gap of {} B after {before}", from - end));
         }
         let want = tensor_bytes(&described.dtype, &described.shape)
             .map_err(|why| format!("tensor '{name}' {why}"))?;
@@ -142,12 +139,8 @@ fn tensor_bytes(dtype: &str, shape: &[u64]) -> Result<u64, String> {
     let word: StrDeserializer<'_, WordError> = dtype.into_deserializer();
     let known =
         FileDtype::deserialize(word).map_err(|_| format!("is of unknown dtype {dtype:?}"))?;
-    let bits = shape
-        .iter()
-        .try_fold(known.bitsize() as u64, |product, &axis| {
-            product.checked_mul(axis)
-        })
-        .ok_or_else(|| format!("of shape {shape:?} has no size in 64 bits"))?;
+    let bits = size_of_array(known.bitsize() as u64, shape)
+        .ok_or_else(|| format!("of shape {shape:?} has a size that overflows 64 bits"))?;
     if bits.is_multiple_of(8) {
         return Ok(bits / 8);
     }
@@ -169,9 +162,8 @@ impl<'de> Visitor<'de> for Entries {
         let mut seen = std::collections::HashSet::new();
         while let Some(name) = map.next_key::<String>()? {
             if !seen.insert(name.clone()) {
-                return Err(serde::de::Error::custom(format!(
-                    "tensor '{name}' stands twice"
-                )));
+                let why = format!("tensor '{name}' occurs twice");
+                return Err(serde::de::Error::custom(why));
             }
             if name == "__metadata__" {
                 map.next_value::<serde::de::IgnoredAny>()?;

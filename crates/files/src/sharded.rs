@@ -52,7 +52,9 @@ pub(crate) fn arrays(path: &Path, wanted: &Wanted<'_>) -> Result<Vec<Array>, Fil
     let mut of_file: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (tensor, file) in map {
         if !is_plain_name(file) {
-            let why = format!("tensor '{tensor}' is said to be in {file:?}, no name of a file");
+            let why = format!(
+                "tensor '{tensor}' is said to be in {file:?}, which is not a plain file name"
+            );
             return Err(malformed(why));
         }
         of_file.entry(file).or_default().insert(tensor);
@@ -60,13 +62,10 @@ pub(crate) fn arrays(path: &Path, wanted: &Wanted<'_>) -> Result<Vec<Array>, Fil
     let needed = needed(path, map, wanted)?;
     let mut arrays = Vec::new();
     for (file, named) in of_file {
-        let need = match &needed {
-            None => Need::Rows,
-            Some(needed) => match needed.get(file) {
-                Some(need) => *need,
-                None => continue,
-            },
-        };
+        let need = needed
+            .as_ref()
+            .map_or(Some(&Need::Rows), |all| all.get(file));
+        let Some(need) = need else { continue };
         match (of_shard(path, file, named, map), need) {
             (Ok(opened), _) => arrays.extend(opened),
             // An incomplete checkpoint is fine as long as the wanted rows are there.
@@ -199,7 +198,7 @@ impl<'de> Visitor<'de> for Entries {
         let mut seen = BTreeSet::new();
         while let Some((tensor, file)) = map.next_entry::<String, String>()? {
             if !seen.insert(tensor.clone()) {
-                let why = format!("tensor '{tensor}' stands twice");
+                let why = format!("tensor '{tensor}' occurs twice");
                 return Err(serde::de::Error::custom(why));
             }
             entries.push((tensor, file));

@@ -307,17 +307,13 @@ impl SpoolReader<'_> {
     }
 
     fn fill(&mut self) -> io::Result<()> {
-        let Spool {
-            file,
-            file_bytes,
-            tail,
-            ..
-        } = self.spool;
+        let Spool { file, tail, .. } = self.spool;
+        let file_bytes = self.spool.file_bytes;
         self.buffer.drain(..std::mem::take(&mut self.current).start);
         let start = self.unread.start;
         let mut end = self.unread.end.min(start + SPOOL_READ_BYTES);
-        if let Some(file) = file.as_ref().filter(|_| start < *file_bytes) {
-            end = end.min(*file_bytes);
+        if let Some(file) = file.as_ref().filter(|_| start < file_bytes) {
+            end = end.min(file_bytes);
             let kept = self.buffer.len();
             self.buffer.resize(kept + (end - start) as usize, 0);
             file.read_exact_at(&mut self.buffer[kept..], start)?;

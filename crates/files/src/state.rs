@@ -18,12 +18,9 @@ pub(crate) fn is_state(name: &str) -> bool {
 
 impl From<&StatePart> for Column {
     fn from(part: &StatePart) -> Self {
-        Self {
-            name: format!("{PREFIX}{}", part.name),
-            dtype: Dtype::F32,
-            width: part.elements,
-            form: if part.count { Form::Count } else { Form::State },
-        }
+        let name = format!("{PREFIX}{}", part.name);
+        let form = if part.count { Form::Count } else { Form::State };
+        Self::new(name, Dtype::F32, part.elements, form)
     }
 }
 
@@ -32,11 +29,7 @@ impl From<&StatePart> for Column {
 pub(crate) fn find(names: &[&str], wanted: &[Column]) -> Result<Vec<usize>, String> {
     let at = |column: &Column| names.iter().position(|name| *name == column.name);
     let found: Vec<usize> = wanted.iter().filter_map(at).collect();
-    let has: Vec<&str> = names
-        .iter()
-        .copied()
-        .filter(|name| is_state(name))
-        .collect();
+    let has = Vec::from_iter(names.iter().copied().filter(|name| is_state(name)));
     if wanted.is_empty() || found.len() == wanted.len() && has.len() == wanted.len() {
         return Ok(found);
     }
@@ -51,7 +44,8 @@ pub(crate) fn find(names: &[&str], wanted: &[Column]) -> Result<Vec<usize>, Stri
 }
 
 /// The error text for a file without optimizer state.
-pub(crate) const NONE: &str = "it has no optimizer state: export with --state, or leave that out";
+pub(crate) const NONE: &str =
+    "it has no optimizer state: export with --state, or import without --state";
 
 /// The error text for a state part whose type or width differs from the table's.
 pub(crate) fn misfit(wanted: &Column) -> String {

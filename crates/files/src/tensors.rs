@@ -19,7 +19,8 @@ impl RowFile {
         wanted: &ReadOptions<'_>,
         is_table: bool,
     ) -> Result<Self, FileError> {
-        let chosen = choose(path, arrays, wanted)?;
+        let unsuitable = |why: String| FileError::unsuitable(path, why);
+        let chosen = choose(arrays, wanted).map_err(unsuitable)?;
         let rows = chosen[0].shape.first().copied().unwrap_or(0);
         let is_chosen = |array: &&Array| chosen.iter().any(|own| own.name == array.name);
         let others: Vec<&Array> = arrays.iter().filter(|array| !is_chosen(array)).collect();
@@ -37,42 +38,29 @@ impl RowFile {
             };
             let asked = of_table.filter(|own| untyped && (plane.is_some() || fits(own)));
             let asked = wanted.dtype.or(asked);
-            let (dtype, form) = wanted
-                .plane_of(array.element, &array.written, asked)
-                .map_err(|why| {
-                    FileError::unsuitable(path, format!("{what}: its elements {why}"))
-                })?;
+            let plane = wanted.plane_of(array.element, &array.written, asked);
+            let (dtype, form) =
+                plane.map_err(|why| unsuitable(format!("{what}: its elements {why}")))?;
             let &[its_rows, width] = &array.shape[..] else {
                 let why = format!("rows are a 2-D array, {what} is {}", array.axes());
-                return Err(FileError::unsuitable(path, why));
+                return Err(unsuitable(why));
             };
             if its_rows != rows {
                 let why = format!("{what} has {its_rows} rows, the plane before it {rows}");
-                return Err(FileError::unsuitable(path, why));
+                return Err(unsuitable(why));
             }
             let width = width_of(path, &what, width)?;
-            let column = Column {
-                name: array.name.clone(),
-                dtype,
-                width,
-                form,
-            };
+            let column = Column::new(&array.name, dtype, width, form);
             parts.push(Part::of(array, width, column.element_bytes()));
             columns.push(column);
         }
-        parts.extend(
-            state_parts(arrays, rows, wanted.state)
-                .map_err(|why| FileError::unsuitable(path, why))?,
-        );
+        parts.extend(state_parts(arrays, rows, wanted.state).map_err(unsuitable)?);
         columns.extend_from_slice(wanted.state);
         let beside = keys_beside(&others, rows, wanted, is_table);
-        let (key, mut selection) = beside.map_err(|why| FileError::unsuitable(path, why))?;
+        let (key, mut selection) = beside.map_err(unsuitable)?;
         let is_named = |array: &&&Array| arrays.len() > 1 || array.name != VALUES;
-        selection.value_columns = chosen
-            .iter()
-            .filter(is_named)
-            .map(|array| array.name.clone())
-            .collect();
+        let named = chosen.iter().filter(is_named);
+        selection.value_columns = named.map(|array| array.name.clone()).collect();
         selection
             .left_out
             .retain(|name| columns.iter().all(|column| column.name != *name));
@@ -105,11 +93,8 @@ fn state_parts(arrays: &[Array], rows: u64, wanted: &[Column]) -> Result<Vec<Par
         fits.then(|| Part::of(array, column.width, 4))
             .ok_or_else(|| state::misfit(column))
     };
-    state::find(&names, wanted)?
-        .into_iter()
-        .zip(wanted)
-        .map(part)
-        .collect()
+    let found = state::find(&names, wanted)?;
+    found.into_iter().zip(wanted).map(part).collect()
 }
 
 /// Returns the array of this name, or else the only 2-D array whose name starts with it. Matches of
@@ -119,10 +104,8 @@ fn named<'a>(arrays: &'a [Array], name: &str) -> Result<&'a Array, String> {
         return Ok(array);
     }
     let starting = |prefix: &str| -> Vec<&Array> {
-        arrays
-            .iter()
-            .filter(|a| a.shape.len() == 2 && a.name.starts_with(prefix))
-            .collect()
+        let matrices = arrays.iter().filter(|array| array.shape.len() == 2);
+        matrices.filter(|a| a.name.starts_with(prefix)).collect()
     };
     let below = Some(starting(&format!("{name}."))).filter(|found| !found.is_empty());
     match &below.unwrap_or_else(|| starting(name))[..] {
@@ -152,16 +135,14 @@ fn keys_beside<'a>(
         is_table || array.shape == [rows] || options.keys == KeysFrom::Column(&array.name)
     };
     let listed: Vec<&Array> = others.iter().copied().filter(is_listed).collect();
-    let field = |array: &&Array| match field(array, rows) {
-        Field { name, .. } if options.keys == KeysFrom::Column(&name) => {
-            Field::new(name, Kind::Integer)
+    let field = |array: &&Array| {
+        let mut field = field(array, rows);
+        if options.keys == KeysFrom::Column(&field.name) {
+            field.kind = Kind::Integer;
+        } else if !is_table && matches!(field.kind, Kind::Float | Kind::Other) {
+            field.kind = Kind::Unrelated;
         }
-        Field {
-            name,
-            kind: Kind::Float | Kind::Other,
-            ..
-        } if !is_table => Field::new(name, Kind::Unrelated),
-        field => field,
+        field
     };
     let fields: Vec<Field> = listed.iter().map(field).collect();
     let choice = columns::choose_key(&fields, &options.request())
@@ -190,12 +171,9 @@ fn keys_beside<'a>(
 /// matches no other tensor. An ambiguous name, such as a checkpoint's `position_ids`, counts only
 /// if the shape is `[rows, 1]`.
 fn is_misfit(array: &Array, rows: u64, others: &[&Array]) -> bool {
-    if !matches!(
-        array.element,
-        Element::Integer { .. } | Element::Text { .. }
-    ) {
+    let (Element::Integer { .. } | Element::Text { .. }) = array.element else {
         return false;
-    }
+    };
     match array.shape[..] {
         [count, 1] => count == rows && column_names::may_hold_keys(&array.name),
         _ if !column_names::is_clear(&array.name) => false,
@@ -208,26 +186,15 @@ fn is_misfit(array: &Array, rows: u64, others: &[&Array]) -> bool {
 }
 
 /// The arrays that make up a row.
-fn choose<'a>(
-    path: &Path,
-    arrays: &'a [Array],
-    wanted: &ReadOptions<'_>,
-) -> Result<Vec<&'a Array>, FileError> {
+fn choose<'a>(arrays: &'a [Array], wanted: &ReadOptions<'_>) -> Result<Vec<&'a Array>, String> {
     let find = |name: &str| arrays.iter().find(|array| array.name == name);
     if let Some(name) = wanted.tensor {
         let asked = [Some(name), wanted.beside].into_iter().flatten();
-        let found =
-            asked.map(|name| named(arrays, name).map_err(|why| FileError::unsuitable(path, why)));
-        return found.collect();
+        return asked.map(|name| named(arrays, name)).collect();
     }
     if !wanted.values.is_empty() {
-        let found = wanted
-            .values
-            .iter()
-            .map(|name| named(arrays, name.trim_end_matches('*')));
-        return found
-            .collect::<Result<_, _>>()
-            .map_err(|why| FileError::unsuitable(path, why));
+        let asked = wanted.values.iter().map(|name| name.trim_end_matches('*'));
+        return asked.map(|name| named(arrays, name)).collect();
     }
     if let Some(planes) = wanted.planes {
         let by_name: Option<Vec<&Array>> = planes.iter().map(|plane| find(&plane.name)).collect();
@@ -245,14 +212,14 @@ fn choose<'a>(
             // Take a sole array whatever it holds, so that the error says what is wrong with it.
             let alone = two_d().chain(arrays).next();
             let alone = alone.filter(|_| arrays.len() == 1 || two_d().count() == 1);
-            let none = || FileError::unsuitable(path, "it holds no 2-D tensor");
-            alone.map(|alone| vec![alone]).ok_or_else(none)
+            Ok(vec![alone.ok_or("it holds no 2-D tensor")?])
         }
         _ => {
             let n = candidates.len();
             let names = names(candidates.into_iter());
-            let why = format!("it holds {n} 2-D tensors, choose one by --tensor: {names}");
-            Err(FileError::unsuitable(path, why))
+            Err(format!(
+                "it holds {n} 2-D tensors, choose one by --tensor: {names}"
+            ))
         }
     }
 }

@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use mneme_proto::table_options::RowSeed;
+use zerocopy::IntoBytes;
 
 use super::pending::Pending;
-use super::rows::{CATCH_UP, KEYS, ROW_SEED, VALUES};
+use super::rows::{CATCH_UP, KEYS, ROW_SEED, VALUES, count_rows};
 use super::zip::Written as Member;
 use super::{Column, FileError, Form, Format, KeyColumn, RowKeys, element, npy, safetensors, zip};
 
@@ -25,11 +26,7 @@ impl KeyColumn {
 /// `wide` is set.
 fn key_bytes(keys: &RowKeys, width: usize, wide: bool) -> Result<Vec<u8>, String> {
     let Some(ids) = &keys.strings else {
-        return Ok(keys
-            .numbers
-            .iter()
-            .flat_map(|key| key.to_le_bytes())
-            .collect());
+        return Ok(keys.numbers.as_bytes().to_vec());
     };
     let mut bytes = Vec::with_capacity(ids.len() * width);
     for (id, count) in ids.iter().zip(1..) {
@@ -146,49 +143,32 @@ impl RowWriter {
             && format != Format::Npy
             && columns.iter().any(|c| c.name == KEYS)
         {
-            let why = "a plane named 'keys' cannot stand beside the keys: export to .npy";
+            let why = "a plane named 'keys' would collide with the key column: export to .npy";
             return Err(FileError::unsuitable(path, why));
         }
         let is_plane = |name: &str| columns.iter().any(|c| !c.is_state() && c.name == name);
         if let Some(part) = columns.iter().find(|c| c.is_state() && is_plane(&c.name)) {
-            let why = format!(
-                "a plane named '{}' cannot stand beside the state",
-                part.name
-            );
+            let name = &part.name;
+            let why = format!("a plane named '{name}' has the name of optimizer state");
             return Err(FileError::unsuitable(path, why));
         }
         let positioned = match format {
             Format::Safetensors => PositionedWriter::safetensors(path, columns, rows, keys, notes),
             Format::Npy => PositionedWriter::npy(path, columns, rows, keys),
             Format::Npz => PositionedWriter::npz(path, columns, rows, keys, seed, notes),
-            Format::Parquet => return Self::create_parquet(path, columns, keys, notes),
+            #[cfg(feature = "parquet")]
+            Format::Parquet => {
+                let writer = super::parquet::Writer::create(path, columns, keys, notes)?;
+                return Ok(Self(Writer::Parquet(Box::new(writer))));
+            }
+            #[cfg(not(feature = "parquet"))]
+            Format::Parquet => Err(super::no_parquet(path)),
             _ => {
                 let why = "rows are exported to FILE.safetensors, .npy, .npz or .parquet";
                 Err(FileError::unsuitable(path, why))
             }
         };
         positioned.map(|positioned| Self(Writer::Positioned(Box::new(positioned))))
-    }
-
-    #[cfg(feature = "parquet")]
-    fn create_parquet(
-        path: &Path,
-        columns: &[Column],
-        keys: (KeyColumn, bool),
-        notes: &[(&str, String)],
-    ) -> Result<Self, FileError> {
-        let writer = super::parquet::Writer::create(path, columns, keys, notes)?;
-        Ok(Self(Writer::Parquet(Box::new(writer))))
-    }
-
-    #[cfg(not(feature = "parquet"))]
-    fn create_parquet(
-        path: &Path,
-        _: &[Column],
-        _: (KeyColumn, bool),
-        _: &[(&str, String)],
-    ) -> Result<Self, FileError> {
-        Err(super::no_parquet(path))
     }
 
     /// Appends whole rows, and their keys if the file has a key column.
@@ -258,12 +238,8 @@ impl PositionedWriter {
         let (name, dtype, shape, width) = match keyed {
             KeyColumn::Strings(most) => {
                 let width = most.next_multiple_of(8);
-                (
-                    safetensors::STRING_IDS,
-                    "U8",
-                    vec![rows, width as u64],
-                    width,
-                )
+                let shape = vec![rows, width as u64];
+                (safetensors::STRING_IDS, "U8", shape, width)
             }
             _ if is_signed => (KEYS, "I64", vec![rows], 8),
             _ => (KEYS, "U64", vec![rows], 8),
@@ -359,12 +335,8 @@ impl PositionedWriter {
                 .push(slot(&column.name, header, column.bytes())?);
         }
         if let Some(RowSeed { seed, salt }) = seed {
-            let whole = [
-                &npy::write("<u8", &[2])[..],
-                &seed.to_le_bytes(),
-                &salt.to_le_bytes(),
-            ]
-            .concat();
+            let mut whole = npy::write("<u8", &[2]);
+            whole.extend_from_slice([seed, salt].as_bytes());
             positioned.notes.push(slot(ROW_SEED, whole, 0)?);
         }
         if notes.iter().any(|(name, _)| *name == CATCH_UP) {
@@ -388,15 +360,8 @@ impl PositionedWriter {
 
     fn write(&mut self, keys: &RowKeys, rows: &[u8]) -> Result<(), FileError> {
         let stride: usize = self.columns.iter().map(|slot| slot.row_bytes).sum();
-        let count = rows.len() / stride;
+        let count = count_rows(keys, self.keys.is_some(), rows, stride);
         let first = self.rows_written;
-        assert_eq!(rows.len() % stride, 0, "whole rows");
-        let keyed = if self.keys.is_some() { count } else { 0 };
-        assert_eq!(
-            keys.numbers.len(),
-            keyed,
-            "a key for every row that has one"
-        );
         if let Some(slot) = &mut self.keys {
             let is_numpy = self.zipped || self.key_file.is_some();
             let bytes = key_bytes(keys, slot.row_bytes, is_numpy)

@@ -2,10 +2,9 @@
 //! deflated. Names, bounds and overlaps are checked before a member is looked at.
 
 use std::collections::HashSet;
-use std::ops::Range;
 
-use super::array::InputFile;
-use super::{FileError, listed};
+use super::FileError;
+use super::array::{InputFile, widen};
 use crate::limits::{ZIP_DIRECTORY_BYTES_MAX, ZIP_MEMBERS_MAX};
 
 const LOCAL: &[u8; 4] = b"PK\x03\x04";
@@ -44,12 +43,27 @@ pub(crate) struct ZipMember {
     pub name: String,
     /// How it is kept.
     pub method: Method,
-    /// The range of its bytes in the file.
-    pub span: Range<u64>,
+    /// The offset of its local header.
+    header: u64,
+    /// The offset of its stored bytes, once [`locate`] has found it.
+    pub start: u64,
+    /// The length of its stored bytes, which may be compressed.
+    pub stored_bytes: u64,
     /// Bytes of its content.
     pub bytes: u64,
     /// CRC-32 of its content.
     pub crc: u32,
+}
+
+impl ZipMember {
+    pub const fn end(&self) -> u64 {
+        self.start + self.stored_bytes
+    }
+
+    /// The error about this member of `source`. `why` follows the member's name.
+    pub fn damaged(&self, source: &InputFile, why: &str) -> FileError {
+        FileError::malformed(&source.path, "npz", format!("member '{}' {why}", self.name))
+    }
 }
 
 /// Reads little-endian numbers at offsets. A field past the end reads as 0; callers check lengths
@@ -58,11 +72,8 @@ struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
     fn number(&self, at: usize, bytes: usize) -> u64 {
-        let field = self.0.get(at..at + bytes).unwrap_or_default();
-        field
-            .iter()
-            .rev()
-            .fold(0, |n, &byte| n << 8 | u64::from(byte))
+        let field = self.0.get(at..at + bytes);
+        field.map_or(0, |field| widen(field, false, false))
     }
 
     fn u16(&self, at: usize) -> u16 {
@@ -105,8 +116,8 @@ pub(crate) fn members(source: &InputFile) -> Result<Vec<ZipMember>, FileError> {
     let mut rest = &bytes[..];
     let mut found = Vec::new();
     for _ in 0..directory.members {
-        let (entry, after) = entry(rest).map_err(malformed)?;
-        let member = locate(source, entry, directory.start)?;
+        let (mut member, after) = entry(rest).map_err(malformed)?;
+        member.start = locate(source, &member, directory.start)?;
         found.push(member);
         rest = after;
     }
@@ -114,19 +125,15 @@ pub(crate) fn members(source: &InputFile) -> Result<Vec<ZipMember>, FileError> {
         return Err(malformed("its directory goes on after its members".into()));
     }
     let mut seen = HashSet::new();
-    if let Some((_, twice)) = found.iter().find(|(_, m)| !seen.insert(m.name.as_str())) {
-        return Err(malformed(format!("member '{}' stands twice", twice.name)));
+    if let Some(twice) = found.iter().find(|m| !seen.insert(m.name.as_str())) {
+        return Err(malformed(format!("member '{}' occurs twice", twice.name)));
     }
-    found.sort_by_key(|(start, member)| (*start, member.span.end));
-    for pair in found.windows(2) {
-        let before = &pair[0].1;
-        let (start, after) = &pair[1];
-        if *start < before.span.end {
-            let names = listed([before.name.as_str(), after.name.as_str()].into_iter());
-            return Err(malformed(format!("members overlap: {names}")));
-        }
+    found.sort_by_key(|member| (member.header, member.end()));
+    if let Some([before, after]) = found.windows(2).find(|pair| pair[1].header < pair[0].end()) {
+        let why = format!("members overlap: {}, {}", before.name, after.name);
+        return Err(malformed(why));
     }
-    Ok(found.into_iter().map(|(_, member)| member).collect())
+    Ok(found)
 }
 
 fn directory(source: &InputFile) -> Result<Directory, FileError> {
@@ -184,19 +191,12 @@ fn directory(source: &InputFile) -> Result<Directory, FileError> {
     Ok(found)
 }
 
-/// A member's directory entry: the offset of its local header, its stored length, and the member
-/// with its span still empty.
-struct Entry {
-    header: u64,
-    kept: u64,
-    member: ZipMember,
-}
-
-fn entry(bytes: &[u8]) -> Result<(Entry, &[u8]), String> {
+/// Parses the directory entry at the start of `bytes`. Returns its member and the remaining bytes.
+fn entry(bytes: &[u8]) -> Result<(ZipMember, &[u8]), String> {
     let cut = || "its directory ends within a member".to_owned();
     let fixed = Fields(bytes.get(..CENTRAL_BYTES).ok_or_else(cut)?);
     if !bytes.starts_with(CENTRAL) {
-        return Err("its directory has something that is no member".into());
+        return Err("its directory has an entry that is not a member".into());
     }
     let lengths = [28, 30, 32].map(|at| usize::from(fixed.u16(at)));
     let rest = &bytes[CENTRAL_BYTES..];
@@ -214,7 +214,7 @@ fn entry(bytes: &[u8]) -> Result<(Entry, &[u8]), String> {
         8 => Method::Deflated,
         other => {
             return Err(format!(
-                "member '{name}' is kept by the unknown method {other}"
+                "member '{name}' uses the unknown compression method {other}"
             ));
         }
     };
@@ -223,18 +223,13 @@ fn entry(bytes: &[u8]) -> Result<(Entry, &[u8]), String> {
     let member = ZipMember {
         name,
         method,
-        span: 0..0,
+        header,
+        start: 0,
+        stored_bytes: kept,
         bytes,
         crc: fixed.u32(16) as u32,
     };
-    Ok((
-        Entry {
-            header,
-            kept,
-            member,
-        },
-        rest,
-    ))
+    Ok((member, rest))
 }
 
 /// Reads the fields that are marked `IN_EXTENSION` from the 64-bit extension. The extension holds
@@ -257,35 +252,24 @@ fn extended(mut fields: [u64; 3], mut extra: &[u8]) -> Option<[u64; 3]> {
     }
 }
 
-/// Finds the bytes of a member behind its local header. Returns where that header starts, too.
-fn locate(source: &InputFile, entry: Entry, end: u64) -> Result<(u64, ZipMember), FileError> {
-    let Entry {
-        header,
-        kept,
-        mut member,
-    } = entry;
-    let malformed = |why: &str| {
-        let why = format!("member '{}' {why}", member.name);
-        FileError::malformed(&source.path, "npz", why)
+/// Returns the offset of a member's bytes, which follow its local header and end by `end`.
+fn locate(source: &InputFile, member: &ZipMember, end: u64) -> Result<u64, FileError> {
+    let skip = |offset: u64, bytes| {
+        let after = offset.checked_add(bytes).filter(|after| *after <= end);
+        after.ok_or_else(|| member.damaged(source, "is not within the file"))
     };
-    let outside = || malformed("is not within the file");
-    let after = header
-        .checked_add(LOCAL_BYTES)
-        .filter(|after| *after <= end);
-    let after = after.ok_or_else(outside)?;
-    let local: [u8; LOCAL_BYTES as usize] = source.read_array(header)?;
+    let after = skip(member.header, LOCAL_BYTES)?;
+    let local: [u8; LOCAL_BYTES as usize] = source.read_array(member.header)?;
     if !local.starts_with(LOCAL) {
-        return Err(malformed("has no header where the directory says"));
+        return Err(member.damaged(source, "has no header where the directory says"));
     }
     let local = Fields(&local);
     let start = after + u64::from(local.u16(26)) + u64::from(local.u16(28));
-    let stop = start.checked_add(kept).filter(|stop| *stop <= end);
-    let stop = stop.ok_or_else(outside)?;
-    if member.method == Method::Stored && kept != member.bytes {
-        return Err(malformed("is stored in another length than its own"));
+    skip(start, member.stored_bytes)?;
+    if member.method == Method::Stored && member.stored_bytes != member.bytes {
+        return Err(member.damaged(source, "is stored with another length than it declares"));
     }
-    member.span = start..stop;
-    Ok((header, member))
+    Ok(start)
 }
 
 /// A member to be written, stored.

@@ -213,11 +213,7 @@ pub(super) fn warning(key: Option<&Field>, rest: &[&Field]) -> Option<String> {
             matches!(field.kind, Kind::Text | Kind::Integer | Kind::Binary) && !is_known
         }
     };
-    let rivals: Vec<&str> = rest
-        .iter()
-        .filter(is_rival)
-        .map(|f| f.name.as_str())
-        .collect();
+    let rivals = Vec::from_iter(rest.iter().filter(is_rival).map(|f| f.name.as_str()));
     let taken = key.map_or("row ids are positions".into(), |key| {
         format!("the keys are '{}'", key.name)
     });
@@ -266,14 +262,13 @@ pub fn column_of_keys(
         ..Request::default()
     };
     let choice = choose_key(&fields, &request)?;
-    match choice.key.map(|at| &fields[at]) {
-        Some(Field {
-            name,
-            kind: Kind::Double,
-            ..
-        }) if from == KeysFrom::Name => Err(format!(
+    if let Some(Field { name, kind, .. }) = choice.key.map(|at| &fields[at])
+        && *kind == Kind::Double
+        && from == KeysFrom::Name
+    {
+        return Err(format!(
             "column '{name}' is of f64, and keys are integers: say --no-keys if it holds none"
-        )),
-        _ => Ok((choice.key, choice.left_out)),
+        ));
     }
+    Ok((choice.key, choice.left_out))
 }

@@ -140,7 +140,7 @@ pub struct Choice {
 pub fn choose(fields: &[Field], request: &Request<'_>) -> Result<Choice, String> {
     let mut seen = std::collections::HashSet::new();
     if let Some(twice) = fields.iter().find(|field| !seen.insert(&field.name)) {
-        return Err(format!("column '{}' stands twice: rename one", twice.name));
+        return Err(format!("column '{}' occurs twice: rename one", twice.name));
     }
     let named = values::named(fields, request)?;
     let mut choice = Choice::default();
@@ -156,10 +156,8 @@ pub fn choose(fields: &[Field], request: &Request<'_>) -> Result<Choice, String>
                 Some(known) => known,
                 None => {
                     let found = found?;
+                    warnings.extend(order::warning(fields, &found, request.columns));
                     choice.warnings = warnings;
-                    choice
-                        .warnings
-                        .extend(order::warning(fields, &found, request.columns));
                     found
                 }
             }
@@ -167,11 +165,8 @@ pub fn choose(fields: &[Field], request: &Request<'_>) -> Result<Choice, String>
     };
     let planes = request.planes.len();
     let is_vector = |at: &usize| !fields[*at].kind.is_number();
-    let by_name = choice
-        .values
-        .iter()
-        .map(|at| &fields[*at].name)
-        .eq(request.planes.iter().map(|plane| &plane.name));
+    let chosen_names = choice.values.iter().map(|at| &fields[*at].name);
+    let by_name = chosen_names.eq(request.planes.iter().map(|plane| &plane.name));
     choice.as_planes =
         by_name || choice.values.len() == planes && choice.values.iter().any(is_vector);
     if !choice.as_planes {
@@ -226,16 +221,12 @@ impl Choice {
     /// Lists the columns that were not chosen, and warns if one of them may hold the keys.
     fn with_rest(mut self, fields: &[Field], request: &Request<'_>) -> Self {
         let mut taken = vec![false; fields.len()];
-        self.values
-            .iter()
-            .chain(&self.key)
-            .for_each(|at| taken[*at] = true);
+        for at in self.values.iter().chain(&self.key) {
+            taken[*at] = true;
+        }
         let is_blank = |field: &Field| field.origin == Origin::Unnamed && field.kind == Kind::Empty;
-        let rest = fields
-            .iter()
-            .zip(taken)
-            .filter(|(field, taken)| !taken && !is_blank(field));
-        let rest: Vec<&Field> = rest.map(|(field, _)| field).collect();
+        let untaken = fields.iter().zip(taken).filter(|(_, taken)| !taken);
+        let rest = Vec::from_iter(untaken.map(|(field, _)| field).filter(|f| !is_blank(f)));
         self.left_out = rest.iter().map(|field| field.name.clone()).collect();
         if request.keys == KeysFrom::Name {
             let key = self.key.map(|at| &fields[at]);

@@ -160,10 +160,7 @@ fn subject(name: &str) -> Option<String> {
         !["id", "ids", "key"].contains(&word.as_str()) && !CODES.contains(&word.as_str())
     });
     let word = words.pop()?;
-    Some(
-        word.strip_suffix("id")
-            .map_or_else(|| word.clone(), str::to_owned),
-    )
+    Some(word.strip_suffix("id").unwrap_or(&word).to_owned())
 }
 
 /// Whether an id column of this name identifies a group of rows, as `category_id` does.

@@ -25,17 +25,14 @@ pub(super) fn element_names(fields: &[Field], chosen: &[usize]) -> Vec<String> {
         both.is_some_and(|(first, second)| first.0 == second.0 && first.1 < second.1)
     };
     if are_elements(fields, chosen) && !chosen.windows(2).all(continues) {
-        chosen
-            .iter()
-            .map(|at| recorded(&fields[*at].name))
-            .collect()
+        Vec::from_iter(chosen.iter().map(|at| recorded(&fields[*at].name)))
     } else {
         Vec::new()
     }
 }
 
-/// The columns of the table's names `known`, if there are all of them, and the rule has not `found`
-/// a vector instead. Some databases change the case of names, so that is the second try.
+/// Returns the columns with the table's names `known`, if the file has all of them and no vector
+/// column was `found`. Some databases change the case of names, so a second attempt ignores case.
 pub(super) fn of_table(
     fields: &[Field],
     key: Option<usize>,
@@ -50,16 +47,14 @@ pub(super) fn of_table(
         let others = (0..fields.len()).filter(|at| Some(*at) != key);
         let named = others.map(|at| (form(&recorded(&fields[at].name)), at));
         let mut index: HashMap<String, usize> = named.collect();
-        known
-            .iter()
-            .map(|name| index.remove(&form(name)))
-            .collect::<Option<Vec<_>>>()
+        let found = known.iter().map(|name| index.remove(&form(name)));
+        found.collect::<Option<Vec<_>>>()
     };
     by(str::to_owned).or_else(|| by(str::to_lowercase))
 }
 
 /// Orders the columns that the user has `named`. A pattern says nothing about their order, so the
-/// table decides. A list is taken as it stands.
+/// table decides. An explicit list keeps its order.
 pub(super) fn of_named(
     fields: &[Field],
     named: Vec<usize>,
@@ -79,12 +74,12 @@ pub(super) fn of_named(
     named
 }
 
-/// Warns of columns that are taken as they stand, although the table has other names.
+/// Warns that columns are taken in the file's order, although the table has other names.
 pub(super) fn warning(fields: &[Field], chosen: &[usize], known: &[String]) -> Option<String> {
     (!known.is_empty() && are_elements(fields, chosen)).then(|| {
         format!(
             "the columns {} are taken in this order for the table's {}: --values gives their \
-             order, and `mneme table set NAME --columns` renames the table's",
+             order, and `mneme table set NAME --columns` renames the table's columns",
             names_of(fields, chosen),
             crate::listed(known.iter().map(String::as_str))
         )

@@ -93,7 +93,7 @@ fn values_are_a_vector_else_numbered_else_numeric() {
 }
 
 #[test]
-fn what_can_be_read_in_two_ways_is_refused() {
+fn ambiguous_columns_are_refused() {
     for (columns, says) in [
         (
             "user_id:i, item_id:i, v:v",
@@ -113,7 +113,7 @@ fn what_can_be_read_in_two_ways_is_refused() {
         ("x:d, y:d, codes:l", "column 'codes' or the numbers in x, y"),
         ("price:d, payload:b", "column 'payload' or the numbers"),
         ("e1:f, e01:f", "the same number"),
-        ("x:f, x:f", "stands twice"),
+        ("x:f, x:f", "occurs twice"),
     ] {
         let why = chosen(columns, &by_name()).expect_err(columns);
         assert!(why.contains(says), "{why}");
@@ -121,7 +121,7 @@ fn what_can_be_read_in_two_ways_is_refused() {
 }
 
 #[test]
-fn callers_say_otherwise() {
+fn options_override_the_choice_of_columns() {
     let columns = "item_id:i, year:i, key:i, b_10:f, b_2:f, v:v";
     let keys = |keys| chosen(columns, &Request { keys, ..by_name() });
     assert_eq!(keys(KeysFrom::Column("year")), Ok("year | v".into()));
@@ -142,7 +142,7 @@ fn callers_say_otherwise() {
 }
 
 #[test]
-fn a_table_that_exists_tells_its_elements_from_other_numbers() {
+fn the_dim_of_an_existing_table_selects_the_value_columns() {
     let columns = "id:i, year:i, x:f, y:f, price:d";
     let of_dim = |dim| chosen(columns, &Request { dim, ..by_name() });
     assert_eq!(of_dim(Some(2)), Ok("id | x, y".into()));
@@ -174,7 +174,7 @@ fn the_warning_about_a_pandas_index_has_its_option() {
 }
 
 #[test]
-fn columns_by_their_numpy_kinds() {
+fn the_key_column_is_chosen_by_name_and_numpy_kind() {
     let find = |name: &str, kind| {
         let columns = [("year".into(), 'i'), (name.into(), kind)];
         column_of_keys(&columns, KeysFrom::Name, KeyType::U64)

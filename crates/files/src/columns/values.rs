@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use mneme_proto::schema::Plane;
+
 use super::keys::{is_named_like_ids, may_hold_keys};
 use super::{Field, KeysFrom, Kind, Origin, Request, names, names_of};
 use crate::{listed, state};
@@ -34,13 +36,9 @@ pub(super) fn named(fields: &[Field], request: &Request<'_>) -> Result<Option<Ve
         return matching(name, Some(name)).map(Some);
     }
     if request.values.is_empty() {
-        let planes = request
-            .planes
-            .iter()
-            .map(|plane| index.get(plane.name.as_str()).copied());
-        return Ok(planes
-            .collect::<Option<Vec<_>>>()
-            .filter(|found| !found.is_empty()));
+        let column_of = |plane: &Plane| index.get(plane.name.as_str()).copied();
+        let found: Option<Vec<_>> = request.planes.iter().map(column_of).collect();
+        return Ok(found.filter(|found| !found.is_empty()));
     }
     let mut found = Vec::new();
     let mut seen = vec![false; fields.len()];
@@ -86,10 +84,8 @@ pub(super) fn find(
     let (chosen, first_may_be_id) = match numbered(fields, &free, warnings)? {
         Some(chosen) => {
             let stem = names::numbered(&fields[chosen[0]].name);
-            (
-                chosen,
-                stem.is_some_and(|(stem, _)| names::is_generic_stem(stem)),
-            )
+            let is_generic = stem.is_some_and(|(stem, _)| names::is_generic_stem(stem));
+            (chosen, is_generic)
         }
         None => (numeric(fields, &free, request.dim, warnings)?, true),
     };
@@ -105,15 +101,11 @@ pub(super) fn find(
 /// a vector is chosen even if unreadable, so that the import fails instead of using a wrong column.
 fn vector(fields: &[Field], free: &[usize]) -> Result<Option<usize>, String> {
     let is_vector = |at: usize| fields[at].kind == Kind::Vector;
-    let has_named_vector = free
-        .iter()
-        .any(|at| is_vector(*at) && names::is_vector(&fields[*at].name));
-    let is_named = |at: usize| !fields[at].kind.is_number() && names::is_vector(&fields[at].name);
-    let found = free
-        .iter()
-        .copied()
-        .filter(|at| is_vector(*at) || !has_named_vector && is_named(*at));
-    let mut found: Vec<usize> = found.collect();
+    let has_vector_name = |at: usize| names::is_vector(&fields[at].name);
+    let has_named_vector = free.iter().any(|at| is_vector(*at) && has_vector_name(*at));
+    let is_named = |at: usize| !fields[at].kind.is_number() && has_vector_name(at);
+    let mut found = free.to_vec();
+    found.retain(|at| is_vector(*at) || !has_named_vector && is_named(*at));
     if matches!(found[..], [only] if fields[only].kind == Kind::List) {
         // Only its name sets this list apart, so the other lists are candidates too.
         let is_list = |at: &usize| {
@@ -167,10 +159,9 @@ pub(super) fn numbered_elements(fields: &[Field], free: &[usize]) -> Vec<bool> {
         .is_some_and(|field| field.origin == Origin::Unnamed);
     for (stem, group) in groups(fields, free) {
         let first_may_be_id = names::is_generic_stem(stem) && !has_index;
-        group
-            .iter()
-            .skip(first_may_be_id.into())
-            .for_each(|at| elements[*at] = true);
+        for at in group.into_iter().skip(first_may_be_id.into()) {
+            elements[at] = true;
+        }
     }
     elements
 }
@@ -215,14 +206,9 @@ fn numbered(
             pair(same)
         ));
     }
-    if let Some(gap) = group
-        .windows(2)
-        .find(|at| number(at[1]) - number(at[0]) > 1)
-    {
-        warnings.push(format!(
-            "the numbered columns have a gap between {}",
-            pair(gap)
-        ));
+    let is_gap = |at: &&[usize]| number(at[1]) - number(at[0]) > 1;
+    if let Some(gap) = group.windows(2).find(is_gap).map(pair) {
+        warnings.push(format!("the numbered columns have a gap between {gap}"));
     }
     // pandas and DuckDB rename columns of one name to `emb`, `emb.1`, `emb.2`.
     if let Some((stem, 1)) = names::numbered(&fields[group[0]].name) {

@@ -117,10 +117,8 @@ impl Cursor {
             None => self.start(ParquetFile::open(&self.path)?),
         };
         if (open.file.source.bytes, open.file.rows) != self.size {
-            return Err(FileError::unsuitable(
-                &self.path,
-                "it changed while it was being read",
-            ));
+            let why = "it changed while it was being read";
+            return Err(FileError::unsuitable(&self.path, why));
         }
         let mut row = Vec::new();
         while !out.is_empty() {

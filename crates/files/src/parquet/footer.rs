@@ -45,10 +45,8 @@ impl ParquetFile {
         source.read(&mut footer, source.bytes - 8 - length)?;
         check(&footer).map_err(malformed)?;
         let metadata = ParquetMetaDataReader::decode_metadata(&footer).map_err(damaged(path))?;
-        let mut counts = metadata
-            .row_groups()
-            .iter()
-            .map(|group| u64::try_from(group.num_rows()).ok());
+        let groups = metadata.row_groups().iter();
+        let mut counts = groups.map(|group| u64::try_from(group.num_rows()).ok());
         let sum = counts.try_fold(0u64, |sum, rows| sum.checked_add(rows?));
         let rows = sum.filter(|sum| u64::try_from(metadata.file_metadata().num_rows()) == Ok(*sum));
         let rows = rows
@@ -101,17 +99,15 @@ fn check_schema(walker: &mut Walker<'_>) -> Walked<u64> {
     for left in (0..elements).rev() {
         let mut children = 0;
         let mut path_bytes = open.last().map_or(0, |(_, bytes)| *bytes);
-        walker.fields(
-            &[I32, I32, I32, BINARY, I32, I32, I32, I32, I32, STRUCT],
-            |walker, id| {
-                match id {
-                    4 => path_bytes += walker.binary()?.len(),
-                    5 => children = walker.count()?,
-                    _ => return Ok(false),
-                }
-                Ok(true)
-            },
-        )?;
+        let types = [I32, I32, I32, BINARY, I32, I32, I32, I32, I32, STRUCT];
+        walker.fields(&types, |walker, id| {
+            match id {
+                4 => path_bytes += walker.binary()?.len(),
+                5 => children = walker.count()?,
+                _ => return Ok(false),
+            }
+            Ok(true)
+        })?;
         if let Some((lacking, _)) = open.last_mut() {
             *lacking -= 1;
         }

@@ -52,23 +52,17 @@ pub(super) fn read(
     });
     for row in 0..file.rows {
         let damaged = |why| FileError::malformed(path, "parquet", format!("column '{name}' {why}"));
-        let value = reader
-            .next(file)
-            .map_err(damaged)?
-            .map(|values| reader.get(values.start));
+        let values = reader.next(file).map_err(damaged)?;
+        let value = values.map(|own| reader.get(own.start)).ok_or(Fault::Null);
         let fault = if is_text {
-            let id = value
-                .ok_or(Fault::Null)
-                .and_then(|value| string(value, leaf.scalar));
+            let id = value.and_then(|value| string(value, leaf.scalar));
             keys.push(id.as_deref().unwrap_or_default())?;
             left = left
                 .checked_sub(id.as_ref().map_or(0, |id| id.len() as u64))
                 .ok_or_else(|| too_many(file, budget))?;
             id.err()
         } else {
-            let key = value
-                .ok_or(Fault::Null)
-                .and_then(|value| integer(value, leaf));
+            let key = value.and_then(|value| integer(value, leaf));
             keys.push(*key.as_ref().unwrap_or(&0))?;
             key.err()
         };
@@ -113,12 +107,7 @@ fn string(value: Value<'_>, scalar: Scalar) -> Result<String, Fault> {
 
 fn integer(value: Value<'_>, leaf: &Leaf) -> Result<u64, Fault> {
     let scalar = leaf.scalar;
-    let of_float = |bits| {
-        value
-            .number(scalar)
-            .and_then(|value| float_key(value, bits))
-            .map(i128::from)
-    };
+    let of_float = |bits| float_key(value.number(scalar)?, bits).map(i128::from);
     let key = match scalar {
         Scalar::Half | Scalar::Float | Scalar::Double
             if value.number(scalar).is_some_and(f64::is_nan) =>

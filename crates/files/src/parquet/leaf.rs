@@ -149,20 +149,11 @@ impl Value<'_> {
     /// The value of an integer, or the digits of a decimal.
     pub fn integer(self, scalar: Scalar) -> Option<i128> {
         match (self, scalar) {
-            (
-                Self::Integer(value),
-                Scalar::Integer {
-                    bytes: 8,
-                    signed: false,
-                },
-            ) => Some(value.cast_unsigned().into()),
-            (
-                Self::Integer(value),
-                Scalar::Integer {
-                    bytes: 4,
-                    signed: false,
-                },
-            ) => Some((value as u32).into()),
+            (Self::Integer(value), Scalar::Integer { bytes, signed }) if !signed => match bytes {
+                8 => Some(value.cast_unsigned().into()),
+                4 => Some((value as u32).into()),
+                _ => Some(value.into()),
+            },
             (Self::Integer(value), _) => Some(value.into()),
             (Self::Bytes(bytes), Scalar::Decimal { .. }) => {
                 let sign = -i128::from(bytes.first()? >> 7);
@@ -246,16 +237,9 @@ impl LeafReader {
             self.decode(file)
                 .map_err(|error| format!("cannot be decoded: {error}"))?;
         }
-        let Buffers {
-            definitions,
-            repetitions,
-            ..
-        } = &self.buffers;
-        let rest = repetitions.get(self.level + 1..).unwrap_or_default();
-        let levels = 1 + rest
-            .iter()
-            .position(|level| *level == 0)
-            .unwrap_or(rest.len());
+        let definitions = &self.buffers.definitions;
+        let rest = self.buffers.repetitions.iter().skip(self.level + 1);
+        let levels = 1 + rest.take_while(|level| **level != 0).count();
         let defined = match self.leaf.max_def {
             0 => levels,
             max => {
@@ -296,11 +280,8 @@ impl LeafReader {
     fn decode(&mut self, file: &ParquetFile) -> parquet::errors::Result<()> {
         let ended = || parquet::errors::ParquetError::General("it ends before its last row".into());
         while self.group_rows == 0 {
-            let group = file
-                .metadata
-                .row_groups()
-                .get(self.group)
-                .ok_or_else(ended)?;
+            let groups = file.metadata.row_groups();
+            let group = groups.get(self.group).ok_or_else(ended)?;
             self.group += 1;
             self.group_rows = group.num_rows() as usize;
             if self.group_rows > 0 {

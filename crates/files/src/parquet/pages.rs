@@ -12,7 +12,7 @@ use parquet::file::metadata::ColumnChunkMetaData;
 use parquet::file::serialized_reader::SerializedPageReader;
 
 use super::thrift::{CUT_OFF, I32, STRUCT, Walked, Walker};
-use crate::array::InputFile;
+use crate::array::{InputFile, widen};
 use crate::limits::{DEFLATE_RATIO_MAX, PARQUET_ENTRIES_MAX, PARQUET_PAGE_HEADER_BYTES_MAX};
 
 /// What the pages of one column may claim.
@@ -54,28 +54,24 @@ struct Header {
 fn header(bytes: &[u8]) -> Walked<Header> {
     let mut walker = Walker(bytes);
     let mut header = Header::default();
-    walker.fields(
-        &[I32, I32, I32, I32, STRUCT, STRUCT, STRUCT, STRUCT],
-        |walker, id| {
-            match id {
-                1 => header.is_index = walker.count()? == 1,
-                2 => header.unpacked_bytes = walker.count()?,
-                3 => header.packed_bytes = walker.count()?,
-                5 => walker.fields(&[I32, I32, I32, I32, STRUCT], |_, _| Ok(false))?,
-                8 => walker.fields(&[I32; 6], |walker, id| {
-                    let count = walker.count()?;
-                    header.level_bytes += if id >= 5 { count } else { 0 };
-                    Ok(true)
-                })?,
-                _ => return Ok(false),
-            }
-            Ok(true)
-        },
-    )?;
-    Ok(Header {
-        bytes: (bytes.len() - walker.0.len()) as u64,
-        ..header
-    })
+    let types = [I32, I32, I32, I32, STRUCT, STRUCT, STRUCT, STRUCT];
+    walker.fields(&types, |walker, id| {
+        match id {
+            1 => header.is_index = walker.count()? == 1,
+            2 => header.unpacked_bytes = walker.count()?,
+            3 => header.packed_bytes = walker.count()?,
+            5 => walker.fields(&[I32, I32, I32, I32, STRUCT], |_, _| Ok(false))?,
+            8 => walker.fields(&[I32; 6], |walker, id| {
+                let count = walker.count()?;
+                header.level_bytes += if id >= 5 { count } else { 0 };
+                Ok(true)
+            })?,
+            _ => return Ok(false),
+        }
+        Ok(true)
+    })?;
+    header.bytes = (bytes.len() - walker.0.len()) as u64;
+    Ok(header)
 }
 
 impl CheckedPages {
@@ -136,11 +132,8 @@ impl CheckedPages {
     fn check_unpacked_size(&self, header: &Header) -> Walked<()> {
         let packed = || {
             let start = self.offset + header.bytes + header.level_bytes;
-            self.read(
-                start,
-                header.packed_bytes.saturating_sub(header.level_bytes),
-            )
-            .map(io::Cursor::new)
+            let bytes = header.packed_bytes.saturating_sub(header.level_bytes);
+            self.read(start, bytes).map(io::Cursor::new)
         };
         let unpacked: Box<dyn Read> = match self.codec {
             Compression::GZIP(_)
@@ -152,10 +145,8 @@ impl CheckedPages {
             _ => return Ok(()),
         };
         // Ignore errors: the decoder reports damage, and knows whether the page is compressed.
-        match io::copy(
-            &mut unpacked.take(header.unpacked_bytes + 1),
-            &mut io::sink(),
-        ) {
+        let mut bounded = unpacked.take(header.unpacked_bytes + 1);
+        match io::copy(&mut bounded, &mut io::sink()) {
             Ok(bytes) if bytes > header.unpacked_bytes => {
                 Err("a page unpacks to more bytes than it claims".into())
             }
@@ -170,10 +161,8 @@ impl CheckedPages {
             Page::DictionaryPage { buf, .. }
                 if values > PARQUET_ENTRIES_MAX.min(buf.len() as u64) =>
             {
-                return Err(format!(
-                    "a dictionary of {} B claims {values} entries",
-                    buf.len()
-                ));
+                let bytes = buf.len();
+                return Err(format!("a dictionary of {bytes} B claims {values} entries"));
             }
             Page::DictionaryPage { .. } => return Ok(()),
             Page::DataPageV2 {
@@ -198,11 +187,7 @@ impl CheckedPages {
                     levels[at] = match (self.levels[at], encoding) {
                         (false, _) => continue,
                         (true, Encoding::RLE) => {
-                            let length = walker
-                                .bytes(4)?
-                                .iter()
-                                .rev()
-                                .fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+                            let length = widen(walker.bytes(4)?, false, false);
                             walker.bytes(length)?
                         }
                         // Early parquet writers packed levels without runs, with one bit per level.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::read::{Context, open_part};
 use crate::folder::Listing;
 use crate::rows::{Body, Decoder, KeySource};
-use crate::{FileError, ReadOptions, RowFile, listed};
+use crate::{Column, FileError, ReadOptions, RowFile, listed};
 
 /// Opens all parts. Each must have the key column and the value columns of the first, by name.
 pub(crate) fn open(
@@ -30,10 +30,8 @@ pub(crate) fn open(
         };
         let mut opened = opened.converted(options.cast, false)?;
         if let Some(why) = parts.first().and_then(|first| difference(first, &opened)) {
-            let why = format!(
-                "its columns are not those of {}: {why}",
-                parts[0].path.display()
-            );
+            let first = parts[0].path.display();
+            let why = format!("its columns are not those of {first}: {why}");
             return Err(FileError::unsuitable(&part.path, why));
         }
         // The first part collects all keys, so that many parts need only one spool.
@@ -90,29 +88,22 @@ fn difference(first: &RowFile, part: &RowFile) -> Option<String> {
     };
     let names = |file: &RowFile| listed(file.selection.value_columns.iter().map(String::as_str));
     let types = |file: &RowFile| {
-        let planes: Vec<String> = file
-            .columns
-            .iter()
-            .map(|c| format!("{} x {}", c.width, c.dtype))
-            .collect();
-        planes.join(" + ")
+        let plane = |column: &Column| format!("{} x {}", column.width, column.dtype);
+        Vec::from_iter(file.columns.iter().map(plane)).join(" + ")
     };
     let own = &part.selection.value_columns;
     let wanted = &first.selection.value_columns;
     if own != wanted {
         Some(format!(
-            "it has {} of values ({}), not {} ({})",
+            "it has {} value columns ({}), not {} ({})",
             own.len(),
             names(part),
             wanted.len(),
             names(first)
         ))
     } else if part.columns != first.columns {
-        Some(format!(
-            "its rows are {}, not {}",
-            types(part),
-            types(first)
-        ))
+        let found = types(part);
+        Some(format!("its rows are {found}, not {}", types(first)))
     } else {
         (keys(part) != keys(first))
             .then(|| format!("its keys are {}, not {}", keys(part), keys(first)))

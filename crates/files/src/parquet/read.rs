@@ -147,11 +147,7 @@ impl<'a> Table<'a> {
     /// vector column, only columns with vector-like names are sampled, and none if the native
     /// column is clearly named as the embedding.
     fn sample_strings(&mut self) {
-        let typed = || {
-            self.fields
-                .iter()
-                .filter(|field| field.kind == Kind::Vector)
-        };
+        let typed = || self.fields.iter().filter(|own| own.kind == Kind::Vector);
         if typed().any(|field| names::is_vector(&field.name)) {
             return;
         }
@@ -179,10 +175,8 @@ impl<'a> Table<'a> {
                     break;
                 };
                 if let Some(Value::Bytes(text)) = values.map(|values| reader.get(values.start)) {
-                    sample.push(
-                        String::from_utf8_lossy(&text[..text.len().min(ROW_BYTES_MAX as usize)])
-                            .into_owned(),
-                    );
+                    let start = &text[..text.len().min(ROW_BYTES_MAX as usize)];
+                    sample.push(String::from_utf8_lossy(start).into_owned());
                 }
             }
             field.kind = cells::kind_of_strings(sample.iter().map(String::as_str));
@@ -194,12 +188,8 @@ impl<'a> Table<'a> {
         let choice = columns::choose(&self.fields, &self.options.request());
         let mut choice = choice.map_err(|why| self.unsuitable(why))?;
         let order: HashMap<&String, usize> = context.order.iter().zip(0..).collect();
-        choice.values.sort_by_key(|at| {
-            order
-                .get(&self.fields[*at].name)
-                .copied()
-                .unwrap_or(usize::MAX)
-        });
+        let position = |at: &usize| *order.get(&self.fields[*at].name).unwrap_or(&usize::MAX);
+        choice.values.sort_by_key(position);
         let (columns, slots) = self.layout(&choice)?;
         let mut selection = Selection::of(&self.fields, &choice);
         selection
@@ -210,11 +200,8 @@ impl<'a> Table<'a> {
         let rows = self.file.rows;
         let row_bytes = columns.iter().map(Column::bytes).sum::<usize>() as u64;
         let bytes = self.file.source.bytes;
-        if rows.saturating_mul(row_bytes)
-            > self
-                .budget
-                .saturating_add(bytes.saturating_mul(PARQUET_DECODED_RATIO_MAX))
-        {
+        let decoded_max = bytes.saturating_mul(PARQUET_DECODED_RATIO_MAX);
+        if rows.saturating_mul(row_bytes) > self.budget.saturating_add(decoded_max) {
             return Err(self.unsuitable(format!(
                 "it claims {rows} rows of {row_bytes} B, over the limit for a file of {bytes} B"
             )));
@@ -230,10 +217,7 @@ impl<'a> Table<'a> {
         if let Some(at) = choice.key {
             let read;
             (read, selection.signed_keys) = self.keys(at, &mut bad)?;
-            keys = Keys {
-                source: KeySource::Read(read),
-                column: Some(self.fields[at].name.clone()),
-            };
+            keys = Keys::read(read, &self.fields[at].name);
         }
         let path = self.file.source.path.clone();
         let (cursor, bad) =
@@ -262,14 +246,14 @@ impl<'a> Table<'a> {
         };
         match (&self.shapes[at], self.index.as_ref().and_then(Index::range)) {
             (Shape::Leaves(leaves), _) => {
-                let is_signed = leaves[0].scalar.is_number()
-                    && !matches!(leaves[0].scalar, Scalar::Integer { signed: false, .. });
+                let is_signed = match leaves[0].scalar {
+                    Scalar::Integer { signed, .. } => signed,
+                    // Decimals may hold u64 keys from 2^63 on.
+                    Scalar::Decimal { .. } => false,
+                    other => other.is_number(),
+                };
                 let keys = keys::read(&self.file, &leaves[0], self.budget, bad)?;
-                // Decimals do not count as signed, because they may hold u64 keys from 2^63 on.
-                Ok((
-                    keys,
-                    is_signed && !matches!(leaves[0].scalar, Scalar::Decimal { .. }),
-                ))
+                Ok((keys, is_signed))
             }
             (Shape::Range, Some(range)) => {
                 fits(8).and_then(|_| Ok((Spool::of(KeyType::U64, range.keys())?, true)))
@@ -305,11 +289,7 @@ impl<'a> Table<'a> {
             columns.push(column);
             slots.extend(own);
         }
-        let names: Vec<&str> = self
-            .fields
-            .iter()
-            .map(|field| field.name.as_str())
-            .collect();
+        let names = Vec::from_iter(self.fields.iter().map(|field| field.name.as_str()));
         let found = state::find(&names, self.options.state).map_err(|why| self.unsuitable(why))?;
         for (at, column) in found.into_iter().zip(self.options.state) {
             match &self.slots(at)?[..] {
@@ -350,16 +330,13 @@ impl<'a> Table<'a> {
 
     /// The plane that these columns form.
     fn plane(&self, fields: &[usize]) -> Result<(Column, Vec<Slot>), FileError> {
-        let slots = fields
-            .iter()
-            .map(|at| self.slots(*at))
-            .collect::<Result<Vec<_>, _>>()?;
-        let mut slots: Vec<Slot> = slots.into_iter().flatten().collect();
+        let mut slots = Vec::new();
+        for at in fields {
+            slots.extend(self.slots(*at)?);
+        }
         let name = slots[0].name.clone();
-        let note = self
-            .notes
-            .iter()
-            .find(|note| fields.len() == 1 && note.name == name);
+        let is_single = fields.len() == 1;
+        let note = self.notes.iter().find(|own| is_single && own.name == name);
         let (dtype, form) = self.type_of(&slots, note)?;
         let element_bytes = if form == Form::Double {
             8
@@ -380,30 +357,16 @@ impl<'a> Table<'a> {
                 )));
             }
         }
-        let width = slots
-            .iter()
-            .map(|slot| (slot.bytes / element_bytes) as u64)
-            .sum();
+        let bytes: usize = slots.iter().map(|slot| slot.bytes).sum();
+        let width = (bytes / element_bytes) as u64;
         if width > ROW_BYTES_MAX.into() {
             return Err(self.unsuitable(format!(
                 "column '{name}' has rows of {width} elements, over the limit of {ROW_BYTES_MAX}"
             )));
         }
         let width = width_of(&self.file.source.path, &format!("column '{name}'"), width)?;
-        let name = if fields.len() == 1 {
-            name
-        } else {
-            VALUES.into()
-        };
-        Ok((
-            Column {
-                name,
-                dtype,
-                width,
-                form,
-            },
-            slots,
-        ))
+        let name = if is_single { &name } else { VALUES };
+        Ok((Column::new(name, dtype, width, form), slots))
     }
 
     /// The type of the plane that these slots form.
@@ -431,10 +394,8 @@ impl<'a> Table<'a> {
                 }
             })
             .collect();
-        if let Some(PlaneColumn { name, written, .. }) = members
-            .iter()
-            .find(|m| matches!(m.element, Element::Untyped(_)))
-        {
+        let is_untyped = |own: &&PlaneColumn<'_>| matches!(own.element, Element::Untyped(_));
+        if let Some(PlaneColumn { name, written, .. }) = members.iter().find(is_untyped) {
             let why =
                 format!("column '{name}' is {written}, bytes without a type: say which by --dtype");
             return Err(self.unsuitable(why));
@@ -473,7 +434,7 @@ impl<'a> Table<'a> {
             self.unsuitable(match first_fault {
                 Some(why) => format!("{why}; --values names the columns of the rows"),
                 None => format!(
-                    "column '{}' has no row that would tell how long rows are",
+                    "column '{}' has no row from which the row length can be read",
                     slot.name
                 ),
             })

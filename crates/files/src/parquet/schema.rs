@@ -31,12 +31,8 @@ pub(super) fn columns(
     asked: Option<Dtype>,
 ) -> (Vec<Field>, Vec<Shape>) {
     let schema = file.metadata.file_metadata().schema_descr();
-    let leaves: Vec<Leaf> = schema
-        .columns()
-        .iter()
-        .enumerate()
-        .map(|(index, column)| Leaf::of(index, column))
-        .collect();
+    let columns = schema.columns().iter().enumerate();
+    let leaves = Vec::from_iter(columns.map(|(index, column)| Leaf::of(index, column)));
     let root = |leaf: &Leaf| schema.get_column_root_idx(leaf.index);
     let describe = |leaves: &[Leaf]| {
         let name = schema.get_column_root(leaves[0].index).name();
@@ -99,10 +95,8 @@ fn of_struct(name: &str, leaves: &[Leaf], asked: Option<Dtype>) -> (Kind, Shape)
             .find(|leaf| child(leaf) == field && leaf.depth == depth && leaf.scalar.is_number())
             .cloned()
     });
-    if let Some(spark) = spark
-        .into_iter()
-        .collect::<Option<Vec<_>>>()
-        .filter(|_| leaves.len() == 4)
+    if leaves.len() == 4
+        && let Some(spark) = spark.into_iter().collect()
     {
         return (Kind::Vector, Shape::Spark(spark));
     }

@@ -83,10 +83,8 @@ impl Slot {
         let [reader] = readers else {
             return spark_vector(file, readers, out);
         };
-        let values = reader
-            .next(file)
-            .map_err(Fault::Damaged)?
-            .ok_or(Fault::Null)?;
+        let values = reader.next(file).map_err(Fault::Damaged)?;
+        let values = values.ok_or(Fault::Null)?;
         let scalar = reader.leaf.scalar;
         let end = out.len() + 8 * ROW_BYTES_MAX as usize;
         if scalar == Scalar::Float && !self.as_double {
@@ -113,10 +111,8 @@ impl Slot {
                     let value = value.integer(scalar).ok_or_else(misfit)?;
                     // The value must fit its declared width: the bits above may only be sign
                     // extension.
-                    if !matches!(
-                        (value >> (8 * bytes - u32::from(signed)), signed),
-                        (0, _) | (-1, true)
-                    ) {
+                    let above = value >> (8 * bytes - u32::from(signed));
+                    if !matches!((above, signed), (0, _) | (-1, true)) {
                         return Err(misfit());
                     }
                     out.extend_from_slice(&value.to_le_bytes()[..bytes as usize]);
@@ -132,11 +128,8 @@ impl Slot {
         let mut numbers = Vec::new();
         cells::push_vector(text, &mut numbers).map_err(Fault::Bad)?;
         if self.as_double {
-            out.extend(
-                numbers
-                    .iter()
-                    .flat_map(|value| f64::from(*value).to_le_bytes()),
-            );
+            let doubles = numbers.into_iter().map(f64::from);
+            out.extend(doubles.flat_map(f64::to_le_bytes));
         } else {
             out.extend(numbers.iter().flat_map(|value| value.to_le_bytes()));
         }
@@ -152,10 +145,8 @@ fn spark_vector(
 ) -> Result<(), Fault> {
     let mut fields = Vec::new();
     for reader in readers {
-        let values = reader
-            .next(file)
-            .map_err(Fault::Damaged)?
-            .unwrap_or_default();
+        let values = reader.next(file).map_err(Fault::Damaged)?;
+        let values = values.unwrap_or_default();
         let numbers = values.filter_map(|at| reader.get(at).number(reader.leaf.scalar));
         fields.push(numbers.collect::<Vec<f64>>());
     }
@@ -173,10 +164,8 @@ fn spark_vector(
         {
             let mut dense = vec![0.0; size as usize];
             for (at, value) in indices.iter().zip(values) {
-                *dense
-                    .get_mut(*at as usize)
-                    .filter(|_| *at >= 0.0)
-                    .ok_or_else(misfit)? = *value;
+                let element = dense.get_mut(*at as usize).filter(|_| *at >= 0.0);
+                *element.ok_or_else(misfit)? = *value;
             }
             out.extend(dense.iter().flat_map(|value| value.to_le_bytes()));
         }

@@ -25,7 +25,7 @@ use parquet::schema::types::{Type, TypePtr};
 use super::{PLANES, PlaneNote};
 use crate::limits::{FILE_CHUNK_BYTES, PARQUET_GROUP_BYTES};
 use crate::pending::Pending;
-use crate::rows::KEYS;
+use crate::rows::{KEYS, count_rows};
 use crate::{Column, FileError, Form, KeyColumn, RowKeys, Spool};
 
 /// A file being written. Rows gather in a spool until a row group of them is full.
@@ -147,36 +147,23 @@ impl Writer {
         let pending = Pending::create(path, &[])?;
         let handle = pending.handle()?;
         let file = SerializedFileWriter::new(handle, schema, Arc::new(properties));
+        let key_type = match keyed {
+            KeyColumn::Strings(_) => KeyType::String,
+            _ => KeyType::U64,
+        };
         Ok(Self {
             file: file.map_err(failed(path))?,
             pending,
             columns: columns.to_vec(),
             keyed,
             stride: columns.iter().map(Column::bytes).sum(),
-            group: Spool::beside(
-                path,
-                match keyed {
-                    KeyColumn::Strings(_) => KeyType::String,
-                    _ => KeyType::U64,
-                },
-            ),
+            group: Spool::beside(path, key_type),
         })
     }
 
     /// Takes the next rows.
     pub fn write(&mut self, keys: &RowKeys, rows: &[u8]) -> Result<(), FileError> {
-        let count = rows.len() / self.stride;
-        assert_eq!(rows.len() % self.stride, 0, "whole rows");
-        let keyed = if self.keyed == KeyColumn::None {
-            0
-        } else {
-            count
-        };
-        assert_eq!(
-            keys.numbers.len(),
-            keyed,
-            "a key for every row that has one"
-        );
+        count_rows(keys, self.keyed != KeyColumn::None, rows, self.stride);
         let chunk_rows = (FILE_CHUNK_BYTES / self.stride).max(1);
         let group_rows = PARQUET_GROUP_BYTES
             .div_ceil(self.stride)
@@ -280,17 +267,11 @@ fn write_plane<'r>(
             write_values::<FloatType>(to, &values, Some(width))
         }
         Dtype::F16 => {
-            let values: Vec<FixedLenByteArray> = parts
-                .flat_map(|part| part.chunks_exact(2))
-                .map(binary)
-                .collect();
+            let values = Vec::from_iter(parts.flat_map(|part| part.chunks_exact(2)).map(binary));
             write_values::<FixedLenByteArrayType>(to, &values, Some(width))
         }
         Dtype::I8 => {
-            let values: Vec<i32> = parts
-                .flatten()
-                .map(|&byte| i32::from(byte.cast_signed()))
-                .collect();
+            let values = Vec::from_iter(parts.flatten().map(|byte| i32::from(byte.cast_signed())));
             write_values::<Int32Type>(to, &values, Some(width))
         }
         _ => {

@@ -19,7 +19,7 @@ fn beside(dir: &Dir, name: &str, dtype: &str, shape: &str, bytes: u64) -> Result
 
 /// An integer tensor with a name such as `keys` supplies the keys. A float tensor never does.
 #[test]
-fn keys_are_told_by_name_and_type() {
+fn keys_are_recognized_by_name_and_type() {
     let dir = Dir::new();
     for (name, dtype, bytes) in [
         ("keys", "I32", 8),

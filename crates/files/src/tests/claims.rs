@@ -61,7 +61,7 @@ fn huge_and_deep_schemas() {
 }
 
 #[test]
-fn repeats_of_a_dictionary_entry() {
+fn dictionary_pages_that_expand_too_far_are_refused() {
     assert!(
         refusal(&kept("refused/repeated_ids.parquet")).contains("the keys of its 1048576 rows")
     );
@@ -69,7 +69,7 @@ fn repeats_of_a_dictionary_entry() {
 }
 
 #[test]
-fn a_page_that_claims_gigabytes() {
+fn a_page_that_claims_gigabytes_is_refused() {
     let mut bytes = std::fs::read(kept("same/polars.parquet")).expect("a file");
     let dir = Dir::new();
     // The first page's header: its type, then its size after unpacking.
@@ -82,7 +82,7 @@ fn a_page_that_claims_gigabytes() {
 }
 
 #[test]
-fn endless_text() {
+fn oversized_lines_and_records_are_refused() {
     let dir = Dir::new();
     let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
     packed.write_all(&vec![b'1'; 16 << 20]).expect("memory");
@@ -94,7 +94,7 @@ fn endless_text() {
 
 /// With a cost that grew with the square of the columns, this would take many minutes.
 #[test]
-fn the_widest_csv() {
+fn a_csv_with_16384_columns_is_read() {
     let names: Vec<String> = (0..16_384).rev().map(|at| format!("e{at}")).collect();
     let text = format!("id,{}\n7,1.5{}\n", names.join(","), ",0.5".repeat(16_383));
     let (rows, _) = table(&Dir::new().file("x.csv", text.as_bytes()), &importing()).expect("a row");
@@ -102,7 +102,7 @@ fn the_widest_csv() {
 }
 
 #[test]
-fn text_that_stands_for_far_more_than_its_size() {
+fn text_that_expands_far_beyond_its_size_is_refused() {
     let dir = Dir::new();
     let why = refusal(&dir.file(
         "x.csv",

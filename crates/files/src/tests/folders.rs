@@ -123,7 +123,7 @@ fn incomplete_and_versioned_folders_are_refused() {
         ),
         (one, &["_temporary/0/x"], "_temporary"),
         (one, &["part-1.parquet.incomplete"], "not finished"),
-        (one, &["part-1.parquet"], "part-1.parquet is no valid"),
+        (one, &["part-1.parquet"], "part-1.parquet is not a valid"),
         (&["a.parquet", "backup/a.parquet"], &[], "'backup'"),
     ] {
         let why = folder(parts, others).expect_err(says);

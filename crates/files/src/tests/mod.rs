@@ -170,9 +170,9 @@ fn npy_refusals() {
             "<f4",
             "(1099511627776, 1099511627776)",
             0,
-            "no size in 64 bits",
+            "overflows 64 bits",
         ),
-        ("<f4", "(4611686018427387903, 4)", 0, "no size in 64 bits"),
+        ("<f4", "(4611686018427387903, 4)", 0, "overflows 64 bits"),
     ] {
         let mut header = dict(descr, false, shape);
         if shape == "(3, 4)" {
@@ -273,23 +273,23 @@ fn safetensors_layout_refusals() {
     let b = |from, to| tensor("b", "U8", "[1,8]", from, to);
     let alone = |shape, from, to| tensor("a", "F32", shape, from, to);
     for (tensors, bytes, says) in [
-        (format!("{a},{a}"), 16, "'a' stands twice"),
+        (format!("{a},{a}"), 16, "'a' occurs twice"),
         (format!("{a},{}", b(8, 16)), 16, "'b' overlaps tensor 'a'"),
         (
             format!("{a},{}", b(24, 32)),
             32,
-            "8 B of nothing after tensor 'a'",
+            "a gap of 8 B after tensor 'a'",
         ),
-        (alone("[2,2]", 8, 24), 24, "8 B of nothing after the header"),
+        (alone("[2,2]", 8, 24), 24, "a gap of 8 B after the header"),
         (a.clone(), 15, "the file has"),
         (a.clone(), 17, "the file has"),
         (alone("[2,3]", 0, 16), 16, "takes 24 B"),
         (alone("[2,2]", 0, 8), 8, "span 0..8"),
-        (alone("[2,2]", 16, 0), 16, "16 B of nothing"),
+        (alone("[2,2]", 16, 0), 16, "a gap of 16 B"),
         (
             alone("[1099511627776,1099511627776]", 0, 16),
             16,
-            "no size in 64 bits",
+            "overflows 64 bits",
         ),
     ] {
         let error = refusal(&dir, &format!("{{{tensors}}}"), bytes);
@@ -445,7 +445,7 @@ const WRITTEN: &[&str] = if cfg!(feature = "parquet") {
 
 /// An f8 table's planes beside an f32 one survive formats that have a tensor for each.
 #[test]
-fn planes_there_and_back() {
+fn planes_survive_a_round_trip() {
     let dir = Dir::new();
     let columns = [
         column("codes", Dtype::F8e4m3, 3),
@@ -532,7 +532,7 @@ let name = WRITTEN[format];
 /// A file of the real model's size, sparse: 384,006,168 rows of codes and scales. The last
 /// row is read where it stands, codes and scales side by side; one more is not in the file.
 #[test]
-fn rows_of_a_hundred_gigabytes_have_their_places() {
+fn rows_of_a_100_gb_file_are_read_at_the_right_offsets() {
     use std::os::unix::fs::FileExt;
     const ROWS: u64 = 384_006_168;
     let codes = ROWS * 256;

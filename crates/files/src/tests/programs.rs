@@ -55,7 +55,7 @@ fn unreadable_columns_are_refused_by_name() {
 }
 
 #[test]
-fn the_remedies_for_them_work() {
+fn the_advised_options_make_refused_files_readable() {
     let read = |name: &str, change: fn(&mut ReadOptions<'_>)| {
         let mut options = importing();
         change(&mut options);

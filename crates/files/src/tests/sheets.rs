@@ -129,7 +129,7 @@ fn a_row_of_nulls_does_not_move_the_rows_below_it() {
 }
 
 #[test]
-fn a_header_of_numbers_is_no_row() {
+fn a_header_of_numbers_is_not_read_as_a_row() {
     for twice in [
         "0,1\n0.5,2.5\n0,1\n3.5,8.5\n",
         "w,0,1\na,0.5,2.5\n\u{feff}w,0,1\nb,3.5,8.5\n",
@@ -181,7 +181,7 @@ fn numbers_in_a_spreadsheets_notation_are_refused_with_the_way_to_write_them() {
 }
 
 #[test]
-fn marks_inside_a_list_are_no_delimiters() {
+fn separators_inside_a_list_are_not_delimiters() {
     for text in ["a,0.5|1.5\n", "a,0.5;1.5\n", "a|0.5|1.5\n", "a;0,5;1,5\n"] {
         let (rows, _) = read("x.csv", text.as_bytes(), false).expect(text);
         assert_eq!(rows, ["a [0.5, 1.5]"], "{text:?}");

@@ -28,7 +28,7 @@ fn read(name: &str, bytes: &[u8], wanted: Wanted<'_>) -> Result<(String, Vec<f32
 }
 
 #[test]
-fn text_has_its_rows_under_its_ids() {
+fn text_formats_give_their_keys_and_rows() {
     for (name, text, keys) in [
         ("x.txt", "a 0.5 2\n. . . 3 8", "a|. . ."),
         (
@@ -66,7 +66,7 @@ fn text_has_its_rows_under_its_ids() {
 }
 
 #[test]
-fn unclear_text_is_refused_with_its_line_or_the_choice() {
+fn bad_text_is_refused_with_its_line_or_the_option_to_give() {
     for (name, text, says) in [
         ("x.txt", "a 1 2\nb 3 4 5\n", "line 2 has 3 numbers"),
         ("x.txt", "a 1 2\nb 3\n", "line 2 has 1 numbers"),

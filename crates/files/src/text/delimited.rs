@@ -6,14 +6,14 @@ use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::schema::KeyType;
 
 use super::records::{Quoting, Record};
-use super::sheet::{Sheet, TableStart, table_start};
+use super::sheet::{Sheet, table_start};
 use super::{NOT_UTF8, ParsedRows};
 use crate::bad_rows::BadRows;
 use crate::cells::{self, usual_length};
 use crate::columns::{self, Choice, Kind, Origin, Request, names};
 use crate::limits::SAMPLE_ROWS;
 use crate::row_keys::integer;
-use crate::rows::{KeySource, Keys, Selection};
+use crate::rows::{Keys, Selection};
 use crate::{Doubt, FileError, KeysFrom, ReadOptions, RowFile, Spool};
 
 /// The first words of a line that sums up a table.
@@ -37,24 +37,15 @@ pub(crate) fn open(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, Fi
             ..options.request()
         };
         let choice = columns::choose(&sheet.fields, &request);
-        read(
-            &sheet,
-            choice.map_err(|why| FileError::unsuitable(path, why))?,
-            options,
-        )
+        let choice = choice.map_err(|why| FileError::unsuitable(path, why))?;
+        read(&sheet, choice, options)
     };
     read().map_err(|error| match (&error, table_start(path)) {
-        (
-            FileError::Unsuitable { .. },
-            Some(TableStart {
-                line,
-                has_header: false,
-                ..
-            }),
-        ) => {
+        (FileError::Unsuitable { .. }, Some(start)) if !start.has_header => {
             let why = format!(
-                "line 1 looks like a title, and the table begins in line {line}: \
-                delete the lines above it"
+                "line 1 looks like a title, and the table begins in line {}: delete the lines \
+                 above it",
+                start.line
             );
             FileError::unsuitable(path, why)
         }
@@ -107,11 +98,8 @@ impl KeyColumn {
         };
         let whole = || cells::whole_number(cell.trim());
         let fault = if self.keys.key_type() == KeyType::String {
-            let digits = self
-                .from_floats
-                .then(whole)
-                .flatten()
-                .map(|key| key.to_string());
+            let key = self.from_floats.then(whole).flatten();
+            let digits = key.map(|key| key.to_string());
             let fits = cell.len() <= ID_BYTES_MAX;
             self.keys
                 .push(digits.as_deref().unwrap_or(if fits { cell } else { "" }))?;
@@ -137,10 +125,8 @@ impl KeyColumn {
 
 impl Sheet<'_> {
     fn field_error(&self, record: &Record, at: usize, why: &str) -> String {
-        format!(
-            "line {} (column '{}') {why}",
-            record.line, self.fields[at].name
-        )
+        let name = &self.fields[at].name;
+        format!("line {} (column '{name}') {why}", record.line)
     }
 
     /// Appends the numbers of a cell in column `at` to `row`.
@@ -228,15 +214,12 @@ impl Sheet<'_> {
             return Ok(false);
         }
         let first = self.records()?.next().transpose()?;
-        Ok(first
-            .filter(|first| first.len() == self.fields.len())
-            .is_some_and(|first| {
-                let numbers: Option<Vec<u64>> = values
-                    .iter()
-                    .map(|at| first.raw(*at).trim().parse().ok())
-                    .collect();
-                numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b))
-            }))
+        let Some(first) = first.filter(|first| first.len() == self.fields.len()) else {
+            return Ok(false);
+        };
+        let number = |at: &usize| first.raw(*at).trim().parse().ok();
+        let numbers: Option<Vec<u64>> = values.iter().map(number).collect();
+        Ok(numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b)))
     }
 
     /// Whether the first value column may hold ids that were written as floats, as
@@ -392,10 +375,7 @@ fn read(
     selection.warnings.extend(warnings);
     bad.report(&mut selection);
     selection.signed_keys = key.as_ref().is_some_and(|key| key.is_signed);
-    let keys = key.map(|key| Keys {
-        column: Some(sheet.fields[key.at].name.clone()),
-        source: KeySource::Read(key.keys),
-    });
+    let keys = key.map(|key| Keys::read(key.keys, &sheet.fields[key.at].name));
     spool.finish(keys.unwrap_or_default(), selection)
 }
 

@@ -16,10 +16,11 @@ use mneme_proto::schema::Dtype;
 use mneme_proto::string_ids::KeyType;
 use zerocopy::IntoBytes;
 
-use super::array::{InputFile, Part};
-use super::rows::{Body, Keys, Selection, VALUES, width_of};
+use super::array::InputFile;
+use super::rows::{Keys, Selection, VALUES, width_of};
 use super::{Column, FileError, Form, RowFile};
 use crate::Spool;
+use crate::json::UTF_16;
 use crate::limits::{CLAIM_FREE_BYTES, LINE_BYTES_MAX, TEXT_DECODED_RATIO_MAX};
 
 /// The bytes of a file, unpacked and without a byte order mark.
@@ -28,10 +29,8 @@ fn reader(path: &Path) -> Result<Box<dyn BufRead>, FileError> {
         InputFile::open(path)?; // refuses a Git LFS pointer
     }
     let file = File::open(path).map_err(FileError::io(path))?;
-    let mut reader: Box<dyn BufRead> = if path
-        .extension()
-        .is_some_and(|end| end.eq_ignore_ascii_case("gz"))
-    {
+    let extension = path.extension().unwrap_or_default();
+    let mut reader: Box<dyn BufRead> = if extension.eq_ignore_ascii_case("gz") {
         Box::new(BufReader::new(gzip::Gzip::new(file)))
     } else {
         Box::new(BufReader::new(file))
@@ -39,10 +38,7 @@ fn reader(path: &Path) -> Result<Box<dyn BufRead>, FileError> {
     match reader.fill_buf().map_err(FileError::io(path))? {
         [0xEF, 0xBB, 0xBF, ..] => reader.consume(3),
         [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] => {
-            return Err(FileError::unsuitable(
-                path,
-                "it is UTF-16: save it as UTF-8",
-            ));
+            return Err(FileError::unsuitable(path, UTF_16));
         }
         _ => (),
     }
@@ -74,11 +70,8 @@ impl<'a> Lines<'a> {
     fn next_bytes(&mut self) -> Result<Option<Vec<u8>>, FileError> {
         loop {
             let mut line = Vec::new();
-            let read = self
-                .reader
-                .by_ref()
-                .take(LINE_BYTES_MAX)
-                .read_until(b'\n', &mut line);
+            let mut bounded = self.reader.by_ref().take(LINE_BYTES_MAX);
+            let read = bounded.read_until(b'\n', &mut line);
             self.number += 1;
             match read.map_err(FileError::io(self.path))? as u64 {
                 0 => return Ok(None),
@@ -136,9 +129,8 @@ impl<'a> ParsedRows<'a> {
 
     fn failed(path: &Path) -> impl FnOnce(io::Error) -> FileError + '_ {
         move |error| {
-            FileError::io(path)(io::Error::other(format!(
-                "keeping its rows in TMPDIR: {error}"
-            )))
+            let why = format!("cannot write its rows to a temporary file in TMPDIR: {error}");
+            FileError::io(path)(io::Error::other(why))
         }
     }
 
@@ -163,32 +155,16 @@ impl<'a> ParsedRows<'a> {
     }
 
     fn finish(self, keys: Keys, selection: Selection) -> Result<RowFile, FileError> {
-        let Self {
-            path,
-            file,
-            dim,
-            rows,
-            ..
-        } = self;
-        let file = file
-            .into_inner()
-            .map_err(|error| Self::failed(path)(error.into_error()))?;
-        let column = Column {
-            name: VALUES.into(),
-            dtype: Dtype::F32,
-            width: width_of(path, "it", dim as u64)?,
-            form: Form::Plain,
-        };
+        let path = self.path;
+        let flushed = self.file.into_inner();
+        let file = flushed.map_err(|error| Self::failed(path)(error.into_error()))?;
+        let width = width_of(path, "it", self.dim as u64)?;
+        let column = Column::new(VALUES, Dtype::F32, width, Form::Plain);
+        let source = InputFile::of(path, file)?;
         Ok(RowFile {
-            path: path.to_owned(),
-            rows,
-            body: Body::Positioned(vec![Part::whole_rows(
-                &InputFile::of(path, file)?,
-                column.bytes(),
-            )]),
-            columns: vec![column],
             keys,
             selection,
+            ..RowFile::of_whole_rows(path, &source, self.rows, vec![column])
         })
     }
 }

@@ -7,8 +7,9 @@ use std::io::BufRead;
 use std::path::Path;
 
 use super::reader;
+use crate::FileError;
+use crate::cells::has_values;
 use crate::limits::{COLUMNS_MAX, RECORD_BYTES_MAX};
-use crate::{FileError, cells};
 
 /// What a quotation mark at the start of a cell means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,14 +156,9 @@ impl<'a> Records<'a> {
             let (text, is_utf8) = match String::from_utf8(bytes) {
                 Ok(text) => (text, true),
                 Err(error) => {
-                    let ascii = |byte: &u8| {
-                        if byte.is_ascii() {
-                            char::from(*byte)
-                        } else {
-                            '?'
-                        }
-                    };
-                    (error.as_bytes().iter().map(ascii).collect(), false)
+                    let ascii = |byte: &u8| if byte.is_ascii() { *byte } else { b'?' };
+                    let letters = error.as_bytes().iter().map(ascii).map(char::from);
+                    (letters.collect(), false)
                 }
             };
             let mut record = Record {
@@ -232,9 +228,8 @@ impl<'a> Records<'a> {
             if at == self.raw.len() {
                 last_start = at;
                 if !self.read_line()? || self.raw.len() > RECORD_BYTES_MAX {
-                    return Err(Fault::Quotes(format!(
-                        "line {line} opens a quote that is not closed"
-                    )));
+                    let why = format!("line {line} opens a quote that is not closed");
+                    return Err(Fault::Quotes(why));
                 }
             }
             let mut byte = self.raw[at];
@@ -252,9 +247,8 @@ impl<'a> Records<'a> {
                 (State::Quoted, _) | (State::Closed, b'"') => (true, State::Quoted),
                 (_, b'\r' | b'\n') => (false, state),
                 _ if byte == self.delimiter && ends.len() + 1 == COLUMNS_MAX => {
-                    return Err(
-                        self.refuse(format!("line {line} has more than {COLUMNS_MAX} fields"))
-                    );
+                    let why = format!("line {line} has more than {COLUMNS_MAX} fields");
+                    return Err(self.refuse(why));
                 }
                 _ if byte == self.delimiter => {
                     ends.push(text.len());
@@ -263,9 +257,8 @@ impl<'a> Records<'a> {
                 (State::Start, b'"') if self.quoting != Quoting::None => (false, State::Quoted),
                 (State::Closed, b' ') => (true, state),
                 (State::Closed, _) => {
-                    return Err(Fault::Quotes(format!(
-                        "line {line} has text behind a closing quote"
-                    )));
+                    let why = format!("line {line} has text behind a closing quote");
+                    return Err(Fault::Quotes(why));
                 }
                 _ => (true, State::Bare),
             };
@@ -290,13 +283,11 @@ impl<'a> Records<'a> {
     /// column.
     fn are_rows(&self, first: &[u8], last: &[u8]) -> bool {
         let numbers = |line: &[u8]| -> Vec<bool> {
-            let is_number = |cell: &str| cells::is_number(cell) || cells::list_kind(cell).is_some();
+            let is_number = |cell: &[u8]| {
+                !cell.contains(&b'"') && str::from_utf8(cell.trim_ascii()).is_ok_and(has_values)
+            };
             let cells = line.split(|byte| *byte == self.delimiter).take(COLUMNS_MAX);
-            cells
-                .map(|cell| {
-                    !cell.contains(&b'"') && str::from_utf8(cell.trim_ascii()).is_ok_and(is_number)
-                })
-                .collect()
+            cells.map(is_number).collect()
         };
         let first = numbers(first);
         let last = numbers(last);

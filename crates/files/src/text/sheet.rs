@@ -6,7 +6,7 @@ use std::path::Path;
 use super::records::{EmptyRows, Fault, Quoting, Record, Records};
 use super::{NOT_UTF8, reader};
 use crate::FileError;
-use crate::cells::{Survey, is_number, list_kind};
+use crate::cells::{Survey, has_values, is_number, list_kind};
 use crate::columns::{Field, Kind, Origin, names};
 use crate::limits::{LINE_BYTES_MAX, TITLE_LINES_MAX};
 use crate::row_keys::integer;
@@ -30,10 +30,8 @@ pub(super) struct Sheet<'a> {
 /// The delimiter of each of the first lines: a tab, semicolon or bar if one occurs outside quotes,
 /// else a comma.
 fn delimiters(path: &Path) -> Result<Vec<u8>, FileError> {
-    let lines = reader(path)?
-        .take(LINE_BYTES_MAX)
-        .split(b'\n')
-        .map_while(Result::ok);
+    let start = reader(path)?.take(LINE_BYTES_MAX);
+    let lines = start.split(b'\n').map_while(Result::ok);
     let delimiter = |line: Vec<u8>| {
         let parts: Vec<&[u8]> = line.split(|byte| *byte == b'"').collect();
         // A line with an odd number of quotation marks may have them as ordinary characters.
@@ -64,17 +62,11 @@ fn joins_list(line: &[u8], mark: u8) -> bool {
             .is_some_and(|(_, last)| is_fraction(last))
 }
 
-fn has_values(cell: &str) -> bool {
-    is_number(cell) || list_kind(cell).is_some()
-}
-
 /// Whether the first record names the columns. pandas names those of an array 0, 1, 2 and so on.
 fn is_header(first: &Record, second: Option<&Record>) -> bool {
     let cells: Vec<&str> = first.cells().collect();
-    if cells
-        .iter()
-        .any(|cell| matches!(list_kind(cell), Some(Kind::Vector | Kind::List)))
-    {
+    let is_list = |cell: &&str| matches!(list_kind(cell), Some(Kind::Vector | Kind::List));
+    if cells.iter().any(is_list) {
         return false;
     }
     let mut numbers: Vec<usize> = (0..cells.len())
@@ -83,10 +75,8 @@ fn is_header(first: &Record, second: Option<&Record>) -> bool {
     // A frame's columns may have been sorted as text: 0, 1, 10, 2.
     numbers.sort_by_key(|at| integer(cells[*at]));
     let counts_from = |start: u64| {
-        numbers
-            .iter()
-            .zip(start..)
-            .all(|(at, n)| integer(cells[*at]) == Some(n))
+        let mut counted = numbers.iter().zip(start..);
+        counted.all(|(at, n)| integer(cells[*at]) == Some(n))
     };
     let below: Vec<&str> = second.into_iter().flat_map(Record::cells).collect();
     let below = |at: usize| below.get(at).copied().unwrap_or_default();
@@ -134,12 +124,8 @@ impl<'a> Sheet<'a> {
         let path = self.path;
         let mut records =
             Records::open(self.path, self.delimiter, self.quoting)?.below(self.skipped_lines)?;
-        let all = std::iter::from_fn(move || {
-            records
-                .next()
-                .map_err(|fault| fault.about(path))
-                .transpose()
-        });
+        let all = std::iter::from_fn(move || records.next().transpose());
+        let all = all.map(move |record| record.map_err(|fault| fault.about(path)));
         Ok(all.skip(self.header.is_some().into()))
     }
 
@@ -157,9 +143,8 @@ impl<'a> Sheet<'a> {
         let width = first.len();
         let has_header = is_header(&first, second.as_ref());
         if has_header && !first.is_utf8 {
-            return Err(
-                FileError::unsuitable(path, format!("line {} {NOT_UTF8}", first.line)).into(),
-            );
+            let why = format!("line {} {NOT_UTF8}", first.line);
+            return Err(FileError::unsuitable(path, why).into());
         }
         let header = has_header.then(|| first.clone());
         let mut start = [Some(first).filter(|_| !has_header), second]
@@ -176,10 +161,9 @@ impl<'a> Sheet<'a> {
             .map_or_else(|| records.next(), |record| Ok(Some(record)))?
         {
             if record.len() == width {
-                surveys
-                    .iter_mut()
-                    .zip(record.cells())
-                    .for_each(|(survey, cell)| survey.count(cell));
+                for (survey, cell) in surveys.iter_mut().zip(record.cells()) {
+                    survey.count(cell);
+                }
             } else {
                 ragged += 1;
                 first_ragged.get_or_insert((record.line, record.len()));
@@ -238,11 +222,8 @@ fn fields(header: Option<&Record>, surveys: &[Survey]) -> Vec<Field> {
 /// The delimiter that a first line such as `sep=;` names, as Excel reads it.
 fn named_delimiter(path: &Path) -> Option<u8> {
     let mut start = Vec::new();
-    reader(path)
-        .ok()?
-        .take(LINE_BYTES_MAX)
-        .read_to_end(&mut start)
-        .ok()?;
+    let mut bounded = reader(path).ok()?.take(LINE_BYTES_MAX);
+    bounded.read_to_end(&mut start).ok()?;
     start.retain(|byte| *byte != b'"');
     match start.to_ascii_lowercase().strip_prefix(b"sep=")? {
         [mark, b'\r' | b'\n', rest @ ..] if rest.contains(mark) => Some(*mark),
@@ -264,10 +245,8 @@ pub(super) struct TableStart {
 pub(super) fn table_start(path: &Path) -> Option<TableStart> {
     let named = named_delimiter(path);
     let delimiter = named.or(delimiters(path).ok()?.pop())?;
-    let mut records = Records::open(path, delimiter, Quoting::Doubled)
-        .ok()?
-        .below(named.is_some().into())
-        .ok()?;
+    let records = Records::open(path, delimiter, Quoting::Doubled).ok()?;
+    let mut records = records.below(named.is_some().into()).ok()?;
     let start: Vec<Record> = std::iter::from_fn(|| records.next().ok().flatten())
         .take(TITLE_LINES_MAX)
         .collect();
@@ -295,10 +274,8 @@ pub(super) fn table_start(path: &Path) -> Option<TableStart> {
             || !above.raw(0).is_empty() && !is_data(above)
     };
     let mut above = start.iter().take_while(|record| record.line < first.line);
-    let has_names = first
-        .cells()
-        .any(|cell| !cell.is_empty() && !is_number(cell))
-        || first.raw(0).is_empty();
+    let is_name = |cell: &str| !cell.is_empty() && !is_number(cell);
+    let has_names = first.cells().any(is_name) || first.raw(0).is_empty();
     Some(TableStart {
         line: first.line,
         delimiter,

@@ -10,7 +10,7 @@ use zerocopy::IntoBytes;
 
 use super::{Lines, ParsedRows};
 use crate::bad_rows::BadRows;
-use crate::rows::{KeySource, Keys, Selection};
+use crate::rows::{Keys, Selection};
 use crate::{FileError, KeysFrom, ReadOptions, RowFile, Spool, cells};
 
 const FORMAT: &str = "word2vec";
@@ -19,10 +19,8 @@ const FORMAT: &str = "word2vec";
 fn header(line: &str) -> Option<(u64, usize)> {
     let (rows, dim) = line.trim_ascii().split_once([' ', '\t'])?;
     let dim = dim.trim_ascii().parse().ok();
-    Some((
-        rows.parse().ok()?,
-        dim.filter(|dim| (1..=ROW_BYTES_MAX as usize).contains(dim))?,
-    ))
+    let dim = dim.filter(|dim| (1..=ROW_BYTES_MAX as usize).contains(dim))?;
+    Some((rows.parse().ok()?, dim))
 }
 
 fn fields(line: &str) -> impl DoubleEndedIterator<Item = &str> {
@@ -62,17 +60,13 @@ fn split<'l>(
 }
 
 fn finish(spool: ParsedRows<'_>, words: Spool, bad: BadRows) -> Result<RowFile, FileError> {
-    let keys = Keys {
-        source: KeySource::Read(words),
-        column: Some("word".into()),
-    };
     let mut selection = Selection::default();
     bad.report(&mut selection);
-    spool.finish(keys, selection)
+    spool.finish(Keys::read(words, "word"), selection)
 }
 
 /// The original word2vec cuts long words at a number of bytes, also inside a letter.
-const WORD_NOT_UTF8: &str = "is not UTF-8: it is cut inside a letter, or of another encoding";
+const WORD_NOT_UTF8: &str = "is not UTF-8: it is cut inside a character, or in another encoding";
 
 /// Opens the text form. Where no keys are wanted, lines may be numbers alone.
 pub(crate) fn text(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError> {
@@ -90,7 +84,9 @@ pub(crate) fn text(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, Fi
         |(_, dim)| dim,
     );
     if dim == 0 {
-        return Err(lines.refuse("is no word followed by blanks and numbers; CSV is FILE.csv"));
+        return Err(lines.refuse(
+            "is not a word followed by blanks and numbers; a CSV file needs the extension .csv",
+        ));
     }
     if dim > ROW_BYTES_MAX as usize {
         return Err(lines.refuse("has more numbers than a row may have"));
@@ -142,8 +138,8 @@ pub(crate) fn binary(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, 
     let malformed = |why: String| FileError::malformed(path, FORMAT, why);
     let mut lines = Lines::open(path)?;
     let Some((rows, dim)) = lines.next().ok().flatten().as_deref().and_then(header) else {
-        let why =
-            "it has no first line `ROWS DIM`; of torch take safetensors, of fastText the .vec";
+        let why = "it has no first line `ROWS DIM`; for a torch model use safetensors, for \
+                   fastText the .vec file";
         return Err(malformed(why.into()));
     };
     let second = lines.next().ok().flatten();
@@ -158,11 +154,8 @@ pub(crate) fn binary(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, 
     let mut bad = BadRows::new(options);
     for at in 0..rows {
         let mut word = Vec::new();
-        let read = lines
-            .reader
-            .by_ref()
-            .take(ID_BYTES_MAX as u64 + 2)
-            .read_until(b' ', &mut word);
+        let mut bounded = lines.reader.by_ref().take(ID_BYTES_MAX as u64 + 2);
+        let read = bounded.read_until(b' ', &mut word);
         read.map_err(FileError::io(path))?;
         if word.pop() != Some(b' ') || lines.reader.read_exact(row.as_mut_bytes()).is_err() {
             return Err(malformed(format!("row {at} of {rows} is cut off")));
