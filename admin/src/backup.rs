@@ -85,8 +85,9 @@ impl BackupReport {
 /// Backs up the catalogue to `file`, which is replaced whole or not at all.
 ///
 /// # Errors
-/// [`BackupError`], also if the file exists and is not an earlier backup of this cluster. A job
-/// that backs up a new or an old catalogue thus keeps the file that the rebuild needs.
+/// [`BackupError`], also if the file exists and is not an earlier backup of this cluster. A backup
+/// job that runs against an empty or outdated catalogue thus cannot overwrite the file that the
+/// rebuild needs.
 pub fn write(client: &Client, file: &Path) -> Result<BackupReport, BackupError> {
     let backup = client.catalogue_backup()?;
     let written = match decode(file) {
@@ -95,8 +96,8 @@ pub fn write(client: &Client, file: &Path) -> Result<BackupReport, BackupError> 
             old.cluster.0
         ))),
         Ok(old) if !follows(&backup, &old) => Err(invalid(
-            "it is newer than the catalogue, or of another history, and is not replaced: the \
-             catalogue may run over an old copy of its --data: see `mneme status`",
+            "this backup is newer than the catalogue, or of another history, and is not replaced: \
+             the catalogue may have started from an old copy of its --data; see `mneme status`",
         )),
         Err(error) if file.metadata().is_ok_and(|found| found.len() > 0) => Err(io::Error::other(
             format!("{error}, and is not replaced: give another file"),
@@ -164,7 +165,7 @@ fn decode(file: &Path) -> io::Result<CatalogueBackup> {
 /// Checks and decodes the contents of a file.
 pub(crate) fn from_bytes(bytes: &[u8]) -> io::Result<CatalogueBackup> {
     let rest = bytes.strip_prefix(MAGIC.as_bytes());
-    let rest = rest.ok_or_else(|| invalid("it is not a file of `mneme catalogue backup`"))?;
+    let rest = rest.ok_or_else(|| invalid("it was not written by `mneme catalogue backup`"))?;
     let rest = String::from_utf8_lossy(rest);
     let (head, body) = rest.split_once('\n').unwrap_or_default();
     let crc = format!("{:08x}", crc32c::crc32c(body.as_bytes()));

@@ -1,4 +1,4 @@
-//! What a table's rows mean, which every way of copying them carries along.
+//! The metadata that says what a table's rows mean. Imports, exports and publishes preserve it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -40,11 +40,11 @@ impl Meaning {
         }
         let name = table.spec.full_name();
         let line = format!(
-            "table '{name}' has the columns {}, and these rows {}",
+            "table '{name}' has the columns {}, but these rows have {}",
             listed(own),
             listed(&self.columns)
         );
-        let rename = format!("`mneme table set {name} --columns` renames the table's");
+        let rename = format!("`mneme table set {name} --columns` renames the table's columns");
         if BTreeSet::from_iter(own) == BTreeSet::from_iter(&self.columns) {
             Err(AdminError::Mismatch(format!(
                 "{line}: its readers would get the wrong features, so use another table"
@@ -56,8 +56,8 @@ impl Meaning {
         }
     }
 
-    /// Has a table record what it lacks. Returns a warning if that fails, because the rows may be
-    /// stored already.
+    /// Records the column names and the signed-keys flag in a table that lacks them. A failure is
+    /// only a warning, because the rows may be stored already.
     pub fn record(&self, client: &Client, table: &Table) -> Option<String> {
         let map = table.map();
         let name = map.spec.full_name();
@@ -67,29 +67,31 @@ impl Meaning {
         if map.options.columns.is_empty() && self.columns.len() == map.spec.schema.dim() as usize {
             let names = self.columns.join(",");
             let is_too_long = names.len() > COLUMN_NAMES_BYTES_MAX;
-            // Without the grant admin, or in an older cluster, the table stays as it has been.
-            warning = set(TableOptions::COLUMNS, names)
-                .err()
-                .filter(|_| is_too_long)
-                .map(|error| {
-                    format!("table '{name}' does not record the order of its columns: {error}")
-                });
+            // Without the grant admin, or in an older cluster, the names are silently not recorded.
+            if let Err(error) = set(TableOptions::COLUMNS, names)
+                && is_too_long
+            {
+                let line =
+                    format!("table '{name}' does not record the order of its columns: {error}");
+                warning = Some(line);
+            }
         }
-        if self.signed_keys && may_be_signed && !map.options.signed_keys {
-            let failed = set(TableOptions::SIGNED_KEYS, true.to_string()).err();
-            warning = warning.or(failed.map(|error| {
-                format!(
-                    "table '{name}' gives negative ids back unsigned until `mneme table set {name} \
-                     --signed-keys` has succeeded: {error}"
-                )
-            }));
+        if self.signed_keys
+            && may_be_signed
+            && !map.options.signed_keys
+            && let Err(error) = set(TableOptions::SIGNED_KEYS, true.to_string())
+        {
+            warning.get_or_insert(format!(
+                "table '{name}' returns negative ids as unsigned ones until `mneme table set \
+                 {name} --signed-keys` has succeeded: {error}"
+            ));
         }
         warning
     }
 }
 
-/// All that decides how a table answers a pull, beside its keys and rows. An export keeps it as
-/// JSON in its metadata, and so does an Arrow schema.
+/// Everything other than keys and rows that determines how a table answers a pull. An export keeps
+/// it as JSON in its metadata, and so does an Arrow schema.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Definition {
@@ -106,7 +108,7 @@ impl Definition {
     /// The key in the metadata.
     pub const NOTE: &str = "mneme.table";
 
-    /// That of a table whose rows are given in `schema`.
+    /// The definition of a table whose rows are given in `schema`.
     pub(crate) fn of(map: &TableMap, schema: &RowSchema) -> Self {
         Self {
             planes: schema.planes.clone(),
@@ -119,8 +121,8 @@ impl Definition {
         }
     }
 
-    /// That of a table's decoded rows, for a data frame. It leaves out Engram numbers, which may be
-    /// large.
+    /// The definition of a table's decoded rows, for a data frame. It leaves out Engram numbers,
+    /// which may be large.
     #[must_use]
     pub fn for_frames(map: &TableMap) -> Self {
         Self {
@@ -130,30 +132,27 @@ impl Definition {
         }
     }
 
-    /// The one in a file's metadata. A damaged file is left to its reader, which says more.
+    /// Reads the definition from a file's metadata. A damaged file gives `None`: its format's
+    /// reader reports a better error.
     pub(crate) fn of_file(path: &Path) -> Option<Self> {
         serde_json::from_str(&mneme_files::note(path, Self::NOTE).ok()??).ok()
     }
 
-    /// What a file without metadata loses, each as a noun.
+    /// Names the parts of the definition that a file without metadata loses.
     pub(crate) fn beyond_rows(&self) -> Vec<&'static str> {
         let has_planes = !matches!(&self.planes[..], [only] if only.name == "values");
+        let is_signed = self.meaning.signed_keys;
         let all = [
             (has_planes, "planes"),
             (self.default_value.to_bits() != 0, "default value"),
             (self.padding_key.is_some(), "padding key"),
             (self.engram.is_some(), "Engram numbers"),
             (self.padded, "padding of values"),
-            (
-                self.meaning.signed_keys,
-                "mark of signed ids (if none is negative)",
-            ),
+            (is_signed, "mark of signed ids (if none is negative)"),
             (!self.meaning.columns.is_empty(), "names of columns"),
         ];
-        all.into_iter()
-            .filter(|(has, _)| *has)
-            .map(|(_, what)| what)
-            .collect()
+        let lost = all.into_iter().filter(|(has, _)| *has);
+        lost.map(|(_, what)| what).collect()
     }
 
     pub(crate) fn schema(&self) -> RowSchema {
@@ -169,6 +168,7 @@ impl Definition {
         if schema.validate().is_err() || schema.dim() != spec.schema.dim() {
             return false;
         }
+        let is_dense = spec.kind != TableKind::Hashed;
         let defined = TableSpec {
             schema: if schema.is_stored_like(&spec.schema) {
                 schema
@@ -177,10 +177,7 @@ impl Definition {
             },
             default_value: self.default_value,
             padding_key: self.padding_key,
-            engram: self
-                .engram
-                .clone()
-                .filter(|_| spec.kind != TableKind::Hashed),
+            engram: self.engram.clone().filter(|_| is_dense),
             ..spec.clone()
         };
         if defined.validate().is_err() {

@@ -10,6 +10,7 @@ use mneme_files::{FileError, KeysError};
 use mneme_proto::cache::not_for_caches;
 use mneme_proto::map::{TableMap, TierChoice};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableSpec;
 
 /// A refusal that was predicted without asking the cluster, with a message about the operation.
 #[derive(Debug, thiserror::Error)]
@@ -165,6 +166,11 @@ pub(crate) fn check_same_nodes(target: &TableMap, nodes: Option<u32>) -> Result<
             target.spec.full_name()
         ))),
     }
+}
+
+/// The refusal for a table that something else has changed during an operation.
+pub(crate) fn table_conflict(spec: &TableSpec, why: impl Into<String>) -> Refusal {
+    Refusal::conflict(format!("table '{}'", spec.full_name()), why)
 }
 
 /// Returns a function that adds the file's path to an I/O error.

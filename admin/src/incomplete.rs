@@ -1,8 +1,8 @@
 //! The mark of a mutable table that a command has created or emptied, and has not yet filled.
 //!
 //! A marked table refuses pulls, so a killed command leaves nothing that looks whole. A second
-//! command may take the table over and empty it again. From cluster version 5 on the first can then
-//! no longer take the mark away.
+//! command may take the table over and empty it again. From cluster version 5 on, the first command
+//! then cannot clear the mark.
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, Refusal, TableState};
@@ -10,6 +10,7 @@ use mneme_proto::map::TableMap;
 use mneme_proto::table_options::TableOptions;
 use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 
+use crate::error::table_conflict;
 use crate::text::{count, of};
 
 /// The `restore_id` and `reset_at` that a table has while it belongs to this command, if the
@@ -30,7 +31,8 @@ impl Mark {
         Self(Some((0, table.map().options.reset_at)))
     }
 
-    /// Marks a table and empties it. That takes it from the command that has marked it before.
+    /// Marks a table and empties it. This takes the table over from any command that marked it
+    /// earlier.
     pub(crate) fn empty(client: &Client, name: &str) -> Result<(Self, Table), ClientError> {
         if client.has_cluster_version(CLUSTER_VERSION_FIFTH)? {
             let id = rand::random_range(1..=u64::MAX);
@@ -53,9 +55,9 @@ impl Mark {
     pub(crate) fn check(self, table: &Table) -> Result<(), Refusal> {
         let map = table.map();
         match self.0 {
-            Some(_) if self.is_cleared(&map) => Err(Refusal::conflict(
-                format!("table '{}'", map.spec.full_name()),
-                "another command has declared it complete too early",
+            Some(_) if self.is_cleared(&map) => Err(table_conflict(
+                &map.spec,
+                "another command marked it as complete before it had all its rows",
             )),
             Some(own) if own != (map.options.restore_id, map.options.reset_at) => {
                 Err(Refusal::taken_over(&map.spec))
@@ -81,7 +83,7 @@ impl Mark {
         is_cleared
     }
 
-    /// As [`Mark::check`], with the map as of now.
+    /// As [`Mark::check`], with a freshly fetched map.
     pub(crate) fn check_now(self, client: &Client, table: &Table) -> Result<(), ClientError> {
         check_name(client, table)?;
         Ok(self.check(table)?)
@@ -94,7 +96,8 @@ impl Mark {
             .is_ok_and(|now| self.check(&now).is_err())
     }
 
-    /// Takes the mark from a table that has all its rows, and sets `more` options with that.
+    /// Clears the mark of a table that has all its rows, and sets the options `more` in the same
+    /// request.
     pub(crate) fn clear(
         self,
         client: &Client,
@@ -124,7 +127,8 @@ pub(crate) fn shrink_warning(table: &Table, rows: u64) -> Option<String> {
     let before = table.describe().ok()?.rows;
     (rows < before.div_ceil(2)).then(|| {
         format!(
-            "table '{}' is replaced by {} and had {}, without a rollback: check the source",
+            "table '{}' is replaced by only {}, and had {}; this cannot be rolled back: check the \
+             source",
             map.spec.full_name(),
             of(rows, "row"),
             count(before)

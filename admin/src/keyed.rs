@@ -2,7 +2,7 @@
 
 use mneme_client::blocking::Table;
 use mneme_client::{ClientError, PullOptions, PushMode, PushReport, PushSettings, Status, Values};
-use mneme_files::RowKeys;
+use mneme_files::{RowKeys, is_padded, padded_warning};
 
 /// Pulls the rows of integer keys or string ids into `out`.
 ///
@@ -32,6 +32,12 @@ pub fn push(
     settings: impl Into<PushSettings>,
 ) -> Result<PushReport, ClientError> {
     push_with(table, mode, keys, values, &settings.into())
+}
+
+/// Warns of string ids that have blanks or quotes around them.
+pub(crate) fn padded_ids_warning(keys: &RowKeys) -> Option<String> {
+    let padded = keys.strings.iter().flatten().filter(|id| is_padded(id));
+    padded_warning(padded.count() as u64)
 }
 
 /// Not generic, so that the push is compiled here and not in a caller that is not optimized.

@@ -5,8 +5,8 @@ use std::time::Duration;
 pub(crate) use mneme_reports::limits::LAST_USE_WAIT;
 pub use mneme_reports::limits::{MOVE_GROUPS_SHOWN, TABLES_COUNTED_MAX};
 
-/// The deadline of one step of an import, export or seal when none is given. It moves on while the
-/// nodes make progress.
+/// The deadline of one step of an import, export or seal when none is given. It is extended while
+/// the nodes make progress.
 pub const LONG_STEP_DEADLINE: Duration = mneme_client::limits::LONG_STEP_DEADLINE;
 
 /// How long an import waits for memory that is being freed. A table that was just dropped returns
@@ -29,11 +29,12 @@ pub const MEMORY_DRAINED_WITHIN: Duration = Duration::from_secs(60);
 /// A scan may restart shards this many times its shard count: enough for a move and a fail-over.
 pub(crate) const SCAN_RESTARTS_PER_SHARD: u32 = 2;
 
-/// By default, every so many-th snapshot since `latest` is a full one. With a daily backup of which
-/// seven are kept, a deleted row is then gone after 20 days.
+/// By default, one in this many snapshots with `--since latest` is a full one. With a daily backup
+/// of which seven are kept, a deleted row is then gone after 20 days.
 pub(crate) const FULL_SNAPSHOT_EVERY: u32 = 14;
 
-/// How often an erasure goes through a table again because that has got another version meanwhile.
+/// How many times an erasure processes a table again because the table got another version
+/// meanwhile.
 pub(crate) const ERASURE_ROUNDS_MAX: u32 = 3;
 
 /// The default deadline of an erasure's pushes. It outlasts a fail-over, but not a dead node.
@@ -45,7 +46,7 @@ pub const PREVIEW_ROWS: u64 = 5;
 /// The number of values per row in a dry run's text output. Its JSON has all of them.
 pub const PREVIEW_VALUES: usize = 8;
 
-/// Unused. It remains for programs that name it.
+/// Unused. It is kept because it is released API.
 pub const VERIFY_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The concurrent requests of a snapshot, restore or verification, per node or local directory.
@@ -111,8 +112,8 @@ pub const MOVES_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// of a fail-over, and the back-off after a failed attempt to copy a shard.
 pub const MOVES_BLOCKED_MAX: Duration = Duration::from_secs(8);
 
-/// How often a version that replaces all rows tries to follow other publishes of its table. Each
-/// further try needs another publish within one round trip.
+/// How many times a version that replaces all rows is published again after a concurrent publish of
+/// its table. Each further try needs another publish within one round trip.
 pub(crate) const PUBLISH_TRIES: u32 = 8;
 
 /// The most copies of shards that one command publishes: those of the largest table, which fit a
@@ -120,7 +121,8 @@ pub(crate) const PUBLISH_TRIES: u32 = 8;
 pub(crate) const SWITCHED_REPLICAS_MAX: usize =
     (mneme_proto::limits::SHARDS_MAX * mneme_proto::limits::REPLICAS_MAX) as usize;
 
-/// How long a load asks a node that still awaits a finished rebuild. Nodes look once a second.
+/// How long a load retries a node that has not yet noticed the end of a catalogue rebuild. Nodes
+/// check once a second.
 pub(crate) const REBUILD_NOTICED_WITHIN: Duration = Duration::from_secs(3);
 
 /// How long a merge asks for another copy of its base. A dead node's lease ends within 2.5 s.
@@ -162,8 +164,9 @@ pub(crate) const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// For how long a version of a bundle must have been unused before a prune drops it, by default.
 pub(crate) const PRUNE_IDLE_DEFAULT: Duration = Duration::from_secs(600);
 
-/// The least such time. Open handles are reported every 2 s, and one report may be lost.
+/// The shortest idle time that a prune accepts. Open handles are reported every 2 s, and one report
+/// may be lost.
 pub(crate) const PRUNE_IDLE_MIN: Duration = Duration::from_secs(5);
 
-/// The pulls a second from which a table that is about to be emptied counts as being served.
+/// The pulls per second from which a table that is about to be emptied counts as being in use.
 pub(crate) const SERVED_PULLS_PER_S: f64 = 5.0;

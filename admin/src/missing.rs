@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use mneme_client::blocking::Table;
 use mneme_client::{ClientError, MissingShard};
-use mneme_files::listed;
 use mneme_proto::schema::TableSpec;
 
-use crate::text::shards_text;
+use crate::text::{listed, shards_text};
 
 /// Returns the shards of a table that cannot be read. Without `partial`, an unreachable node gives
 /// an empty list instead of an error: the caller's read will wait for that node anyway, and cannot
@@ -35,6 +34,6 @@ pub fn missing_line(spec: &TableSpec, missing: &[MissingShard]) -> Option<String
         shards.len(),
         spec.shards,
         shards_text(&shards),
-        listed(nodes.iter().map(String::as_str)),
+        listed(nodes),
     ))
 }

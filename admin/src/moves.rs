@@ -100,12 +100,8 @@ impl MoveWait {
         }
         let status = client.maintenance_status()?;
         let tenant = &client.config().tenant;
-        let own = || {
-            status
-                .moves
-                .iter()
-                .filter(|group| self.awaited.includes(group, tenant))
-        };
+        let is_awaited = |group: &&MoveGroup| self.awaited.includes(group, tenant);
+        let own = || status.moves.iter().filter(is_awaited);
         let is_left = match &self.awaited {
             Awaited::Drain(node) if !status.draining.contains(node) => {
                 return Err(blocked("the drain was cancelled"));
@@ -124,7 +120,8 @@ impl MoveWait {
         match obstacle.filter(|_| own().all(|group| group.waits_for.is_some())) {
             Some((table, why)) if self.unblocked.elapsed() >= MOVES_BLOCKED_MAX => {
                 return Err(blocked(&format!(
-                    "table '{table}' waits, and goes on by itself when it can: {why}"
+                    "the moves of table '{table}' are blocked, and resume automatically when they \
+                     can: {why}"
                 )));
             }
             Some(_) => {}
@@ -152,9 +149,8 @@ pub fn set_cluster(
         return client.maintain(change);
     };
     if client.maintenance_status()?.version < CLUSTER_VERSION_FOURTH {
-        return Err(
-            Refusal::needs_cluster_version("even-primaries", CLUSTER_VERSION_FOURTH).into(),
-        );
+        let refusal = Refusal::needs_cluster_version("even-primaries", CLUSTER_VERSION_FOURTH);
+        return Err(refusal.into());
     }
     let nothing = Maintenance::Set {
         repair_after_ms: None,

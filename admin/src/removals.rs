@@ -21,13 +21,8 @@ impl Removals {
     /// Records how many rows the table has evicted so far. Call it before the first row is stored.
     #[must_use]
     pub fn before_load(table: &Table) -> Self {
-        let report = table
-            .map()
-            .options
-            .retention
-            .evict
-            .map(|_| table.describe());
-        let report = report.and_then(Result::ok);
+        let evicts = table.map().options.retention.evict;
+        let report = evicts.and_then(|_| table.describe().ok());
         Self::after(report.map_or(0, |report| report.retention.counts.evicted))
     }
 
@@ -43,7 +38,7 @@ impl Removals {
         let rules = map.options.retention;
         let mut lines = Vec::from_iter(rules.ttl_ms.map(|ms| {
             format!(
-                "table '{name}' has --ttl {}, so it removes the rows that are not pushed to for so \
+                "table '{name}' has --ttl {}, so it removes the rows that get no push for that \
                  long: `mneme table set {name} --ttl none` keeps them",
                 Ttl(ms)
             )

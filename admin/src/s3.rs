@@ -25,7 +25,7 @@ fn url_of(path: &Path) -> Result<Option<&str>, FileError> {
     if url.is_some() || check_local(path).is_ok() || path.exists() {
         return Ok(url);
     }
-    let why = "the only URLs of files that are understood have the form s3://BUCKET/KEY, as text";
+    let why = "a file URL must be valid UTF-8 and have the form s3://BUCKET/KEY";
     // A URL of Redis with a mistyped scheme may hold a password.
     let text = path.to_string_lossy();
     let shown = match (text.split_once(':'), text.rsplit_once('@')) {
@@ -66,10 +66,8 @@ fn remove_abandoned(parent: &Path, user: u32) {
             let age = about.modified().ok().and_then(|time| time.elapsed().ok());
             about.is_dir() && about.uid() == user && age > Some(COPY_LOCKED_WITHIN)
         };
-        if entry
-            .file_name()
-            .to_string_lossy()
-            .starts_with(FOLDER_PREFIX)
+        let name = entry.file_name();
+        if name.to_string_lossy().starts_with(FOLDER_PREFIX)
             && entry.metadata().is_ok_and(is_old)
             && File::open(entry.path()).is_ok_and(|folder| folder.try_lock().is_ok())
         {
@@ -128,9 +126,8 @@ impl LocalCopy {
         let path = &self.path;
         let is_file = !is_folder && mirror.fetch_files(std::slice::from_ref(path))?;
         if is_file && path.metadata()?.len() > 0 {
-            return mirror
-                .fetch_files(&mneme_files::named_files(path))
-                .map(drop);
+            let parts = mneme_files::named_files(path);
+            return mirror.fetch_files(&parts).map(drop);
         }
         if is_file {
             // An empty object may be only a marker for a folder of the same name.

@@ -1,12 +1,13 @@
 //! The builder methods that only store their argument.
 
 /// Turns `pub fn seal(bool);` into `pub fn seal(self, seal: bool) -> Self`, which sets the field
-/// `seal`. The argument may be an `impl Into` of the field's type.
+/// `seal`. With `in base` before the semicolon it sets `base.seal`. The argument is converted to
+/// the field's type with `Into`.
 macro_rules! setters {
-    ($($(#[$doc:meta])* pub fn $name:ident($type:ty);)*) => {$(
+    ($($(#[$doc:meta])* pub fn $name:ident($type:ty) $(in $($part:ident).+)?;)*) => {$(
         $(#[$doc])*
         pub fn $name(mut self, $name: $type) -> Self {
-            self.$name = $name.into();
+            self$($(.$part)+)?.$name = $name.into();
             self
         }
     )*};

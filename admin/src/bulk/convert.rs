@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::{Batch, RowSink, RowSource};
 use crate::AdminError;
+use crate::text::joined;
 
 /// The quantization error: how far a version's decoded values are from the original values.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
@@ -65,12 +66,10 @@ impl Converter {
 
     /// Converts a batch. The error names the first key whose row does not fit.
     pub(crate) fn convert<'a>(&mut self, batch: &Batch<'a>) -> Result<Batch<'a>, String> {
-        let mut rows =
-            Vec::with_capacity(batch.keys.len() * self.conversion.to.row_bytes() as usize);
-        let given = batch
-            .rows
-            .chunks_exact(self.conversion.from.row_bytes() as usize);
-        for (at, row) in given.enumerate() {
+        let given_bytes = self.conversion.from.row_bytes() as usize;
+        let stored_bytes = self.conversion.to.row_bytes() as usize;
+        let mut rows = Vec::with_capacity(batch.keys.len() * stored_bytes);
+        for (at, row) in batch.rows.chunks_exact(given_bytes).enumerate() {
             let refuse = |why| format!("key {} of {} {why}", batch.keys.text(at), self.origin);
             rows.extend_from_slice(self.conversion.convert(row).map_err(refuse)?);
         }
@@ -87,7 +86,7 @@ impl Converter {
 pub(crate) struct ConvertedRows<'a, E> {
     pub(crate) source: &'a mut dyn RowSource<E>,
     pub(crate) converter: Option<Converter>,
-    /// Makes the error about a row that does not fit.
+    /// Builds the error for a row that cannot be converted.
     pub(crate) refuse: fn(String) -> E,
 }
 
@@ -153,9 +152,8 @@ pub fn elements(of: &RowSchema) -> String {
             _ => merged.push((plane.dtype.word(), u64::from(plane.width))),
         }
     }
-    let words = merged.into_iter();
-    let words = words.map(|(word, width)| format!("{width} x {word}"));
-    words.collect::<Vec<_>>().join(" + ")
+    let words = merged.iter().map(|(word, n)| format!("{n} x {word}"));
+    joined(words, " + ")
 }
 
 /// Returns advice for an error message if the schemas `table` and `given` have the same width but

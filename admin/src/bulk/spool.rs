@@ -5,6 +5,7 @@ use mneme_client::{ClientError, Refusal};
 use mneme_files::{FileError, Order, Sorter, Spool};
 
 use super::{Batch, Keys, RowSink, RowSource, batch_ranges, scan_all, scanned_entries};
+use crate::error::table_conflict;
 
 /// Keys with their rows, of `stride` bytes each.
 pub(crate) struct SpooledRows {
@@ -28,9 +29,9 @@ impl SpooledRows {
             scan_all::<E>(scan, 1, |piece| {
                 each()?;
                 if piece.stride_bytes < stride {
-                    let what = format!("table '{}'", table.spec().full_name());
-                    let why = "it gave no state, so it is sealed now, or its nodes are of 0.2.0";
-                    return Err(ClientError::from(Refusal::conflict(what, why)).into());
+                    let why = "its nodes returned no optimizer state: the table was sealed \
+                               meanwhile, or they run release 0.2.0";
+                    return Err(ClientError::from(table_conflict(&table.spec(), why)).into());
                 }
                 Ok(scanned_entries(&piece, stride).try_for_each(|entry| rows.push(entry))?)
             })?;
@@ -58,8 +59,8 @@ impl<E: From<FileError>> RowSource<E> for SpooledRows {
     }
 }
 
-/// Whether a pull of listed keys has failed because one was deleted since. [`SpooledRows`] cannot
-/// fail like that, but need disk space for all rows.
+/// Whether a pull failed because a key was deleted after the keys were listed. [`SpooledRows`]
+/// avoids that failure, but needs disk space for all rows.
 pub(crate) fn is_key_gone(error: &ClientError) -> bool {
     matches!(error, ClientError::MissingIds { .. })
         || matches!(error.refusal(), Some(Refusal::MissingKeys { .. }))

@@ -1,13 +1,14 @@
-//! Keeps counts of updates from being taken for step numbers.
+//! Prevents update counts in optimizer state from being read as step numbers.
 //!
 //! Adam has one word of state for both: `step=row` counts a row's updates in it, and
-//! `step=catch_up` stores the row's last step. A row whose last step is 0 makes up for no step.
+//! `step=catch_up` stores the row's last step. A row whose last step is 0 does not catch up on
+//! missed steps.
 
 use mneme_proto::schema::{Optimizer, TableSpec};
 
 use super::Batch;
 
-/// The place of the last step in the records of a table whose source has no step numbers.
+/// The position of the last-step word in each record, for a source whose state has no step numbers.
 pub(crate) struct ForeignSteps {
     offset_bytes: usize,
     pub(crate) warning: String,
@@ -21,17 +22,15 @@ impl ForeignSteps {
         if source_catches_up || !is_adam || !table.optimizer.catches_up() {
             return None;
         }
-        let before = table
-            .state_parts()
-            .into_iter()
-            .take_while(|part| !part.count);
+        let parts = table.state_parts();
+        let before = parts.iter().take_while(|part| !part.count);
         let words: u32 = before.map(|part| part.elements).sum();
         Some(Self {
             offset_bytes: table.row_bytes() as usize + words as usize * size_of::<f32>(),
             warning: format!(
-                "table '{}' has step=catch_up, and this optimizer state is not recorded as of that \
-                 rule: its rows keep their moments, and make up for no step before their next \
-                 gradient",
+                "table '{}' has step=catch_up, but this optimizer state is not marked as \
+                 step=catch_up: the rows keep their moments, and do not catch up on the steps \
+                 before their next gradient",
                 table.full_name()
             ),
         })

@@ -25,7 +25,7 @@ pub(crate) struct ReadVersion<'a> {
 
 impl<'a> ReadVersion<'a> {
     pub(crate) fn of(table: &'a Table) -> Self {
-        // Counted first, so that a switch before the map is taken shows too.
+        // Read the count before the map, so that a version switch between the two is detected.
         let switches = table.version_switches();
         Self {
             table,
@@ -35,8 +35,8 @@ impl<'a> ReadVersion<'a> {
         }
     }
 
-    /// Fails if a call since then may have read another version, even one that is rolled back
-    /// (I-8), or the rows after a reset.
+    /// Fails if a call since then may have read another version (I-8), even one that was rolled
+    /// back again, or if the table was reset.
     pub(crate) fn check(&self) -> Result<(), String> {
         let event = if self.table.version_switches() != self.switches {
             "got another version"
@@ -101,10 +101,8 @@ impl<E: From<ClientError> + From<FileError>> RowSource<E> for PulledRows<'_> {
         let mut reader = self.keys.map(Spool::reader);
         for range in batch_ranges(self.rows as usize, self.stride) {
             rows.resize(range.len() * self.stride, 0);
-            let listed = reader
-                .as_mut()
-                .map(|keys| keys.take(range.len()))
-                .transpose()?;
+            let listed = reader.as_mut().map(|keys| keys.take(range.len()));
+            let listed = listed.transpose()?;
             let keys = match &listed {
                 Some((keys, _)) => Keys::select(keys, 0..range.len()),
                 None => Keys::Range(range.start as u64..range.end as u64),
@@ -180,6 +178,15 @@ pub(crate) fn sorted_keys<E: From<ClientError> + From<FileError>>(
     })?;
     // A scan sees a key twice if it was deleted and inserted again.
     Ok(Some(keys.last_of_each()?))
+}
+
+/// The options of a pull of rows with or without their optimizer state.
+pub(crate) fn pull_options(with_state: bool, deadline: Option<Duration>) -> PullOptions {
+    PullOptions {
+        with_state,
+        deadline,
+        ..PullOptions::default()
+    }
 }
 
 /// The settings of a push whose rows are, or are not, followed by their optimizer state.

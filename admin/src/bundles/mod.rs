@@ -95,7 +95,7 @@ impl NewBundleVersion {
         /// Discards the version that is open, if there is one, with its tables.
         pub fn replace_open(bool);
         /// Discards the open version only if it was begun at least this long ago, so that a job
-        /// replaces a dead publisher's version and not a living one's.
+        /// replaces the version of a crashed publisher but not that of a running one.
         pub fn replace_open_after(impl Into<Option<Duration>>);
         /// Commits even if the version lacks a table of `live`, has under half the rows of one, or
         /// has a NaN or an infinity. Each of these is logged as a warning.
@@ -150,7 +150,7 @@ impl NewBundleVersion {
         Ok(self.resume(client, number))
     }
 
-    /// Takes a version back after [`OpenBundleVersion::keep`].
+    /// Resumes a version that [`OpenBundleVersion::keep`] has left open.
     #[doc(hidden)]
     pub fn resume<'a>(&self, client: &'a Client, number: u64) -> OpenBundleVersion<'a> {
         OpenBundleVersion {
@@ -190,8 +190,8 @@ impl NewBundleVersion {
             if let Some(label) = self.label.as_ref().filter(is_left) {
                 let name = &self.bundle;
                 return Err(record.name.refused(format!(
-                    "version {number} is committed already, and {label} has moved on: if it is to \
-                     return, run `mneme bundle label {name} {label} {number}`"
+                    "version {number} is committed already, and the label {label} has moved on: to \
+                     move it back, run `mneme bundle label {name} {label} {number}`"
                 )).into());
             }
         }
@@ -201,7 +201,9 @@ impl NewBundleVersion {
             let name = &record.name;
             match faults_of(client, &record, number, &excused) {
                 Ok(faults) if self.force => faults.iter().for_each(|(fault, _)| {
-                    tracing::warn!("version {number} of bundle '{name}' {fault}, and is forced");
+                    tracing::warn!(
+                        "version {number} of bundle '{name}' {fault}, which --force allows"
+                    );
                 }),
                 Err(error) if self.force => {
                     tracing::warn!("version {number} of bundle '{name}' is not checked: {error}");
@@ -248,15 +250,15 @@ impl NewBundleVersion {
         let Some(label) = &self.label else {
             return Ok(());
         };
-        match client.label_bundle(name, label, Some(number)) {
-            Ok(_) => Ok(()),
-            Err(ClientError::Interrupted) => Err(ClientError::Interrupted),
-            Err(error) => Err(Refusal::unavailable(format!(
+        let why = match client.label_bundle(name, label, Some(number)) {
+            Ok(_) => return Ok(()),
+            Err(ClientError::Interrupted) => return Err(ClientError::Interrupted),
+            Err(error) => format!(
                 "version {number} is committed, but `mneme bundle label {name} {label} {number}` \
                  has failed: {error}"
-            ))
-            .into()),
-        }
+            ),
+        };
+        Err(Refusal::unavailable(why).into())
     }
 
     /// Makes a whole version from the tables of a snapshot, as `mneme bundle publish` does. They
@@ -290,13 +292,12 @@ impl NewBundleVersion {
         };
         if let Some(open) = self.replaceable(client) {
             let plan = under(format!("{}.{}", self.bundle, open.saturating_add(1))).dry_run(true);
-            plan.run_with(client, progress)
-                .map(drop)
-                .or_else(|error| match error.refusal() {
-                    // The new version brings the right to its tables.
-                    Some(Refusal::NotPermitted { .. }) => Ok(()),
-                    _ => Err(error),
-                })?;
+            // The grant on the version's tables comes only when the version is begun.
+            if let Err(error) = plan.run_with(client, progress)
+                && !matches!(error.refusal(), Some(Refusal::NotPermitted { .. }))
+            {
+                return Err(error);
+            }
         }
         let new = self.begin(client)?;
         let restored = under(new.prefix()).run_with(client, progress)?;
@@ -308,7 +309,8 @@ impl NewBundleVersion {
         })
     }
 
-    /// The open version, if the options may discard it. A restore that is sure to fail must not.
+    /// The open version, if the options may discard it. A restore that is sure to fail must not
+    /// discard it.
     fn replaceable(&self, client: &Client) -> Option<u64> {
         let replaces = self.replace_open || self.replace_open_after.is_some();
         let (record, _) = replaces.then(|| client.bundle_record(&self.bundle))?.ok()?;
@@ -320,12 +322,11 @@ impl NewBundleVersion {
         let resolve = |table: &String| {
             let (short, selector) = split_reused(table);
             let (number, version) = record.resolve(&selector.parse()?)?;
-            let why = || format!("version {number} has no table '{short}' to reuse");
-            if version.tables.contains_key(short) {
-                Ok((short.to_owned(), number))
-            } else {
-                Err(record.name.refused(why()))
+            if !version.tables.contains_key(short) {
+                let why = format!("version {number} has no table '{short}' to reuse");
+                return Err(record.name.refused(why));
             }
+            Ok((short.to_owned(), number))
         };
         self.reuse.iter().map(resolve).collect()
     }
@@ -377,9 +378,8 @@ impl Drop for OpenBundleVersion<'_> {
     fn drop(&mut self) {
         if !self.is_kept {
             // If this fails, `mneme status` shows the open version.
-            let discard = BundleEdit::Discard {
-                number: self.number,
-            };
+            let number = self.number;
+            let discard = BundleEdit::Discard { number };
             let _ = self.client.edit_bundle(&self.options.bundle, discard);
         }
     }
@@ -404,26 +404,23 @@ fn tables_of(
     Ok(own.collect())
 }
 
-/// What makes a version look broken, by itself or beside `live`, each with its remedy. It need not
-/// have the `excused` tables of `live`.
+/// Returns the signs that a version is broken, alone or compared with `live`, each with its remedy.
+/// The version may lack the `excused` tables.
 fn faults_of(
     client: &Client,
     record: &BundleRecord,
     number: u64,
     excused: &[&String],
 ) -> Result<Vec<(String, String)>, ClientError> {
-    let force = || "give --force if that is meant".to_owned();
+    let force = || "give --force if that is intended".to_owned();
     let mut faults = Vec::new();
     let own = tables_of(client, &record.name, number)?;
     for (short, table) in &own {
         let map = client.table_by_id(table.table)?.map();
         let note = map.options.version_notes.get(&map.generation);
         if let rows @ 1.. = note.map_or(0, |note| note.non_finite_rows) {
-            let rows = of(rows, "row");
-            faults.push((
-                format!("has NaN or infinity in {rows} of '{short}'"),
-                force(),
-            ));
+            let fault = format!("has NaN or infinity in {} of '{short}'", of(rows, "row"));
+            faults.push((fault, force()));
         }
     }
     let live = record.resolve(&Selector::Label(LIVE.into()));
@@ -438,13 +435,13 @@ fn faults_of(
             Some(new) => new,
             None => {
                 let remedy =
-                    format!("share it by --reuse, or give --without='{short}' if that is meant");
+                    format!("share it by --reuse, or give --without='{short}' if that is intended");
                 faults.push((format!("lacks the table '{short}' of live"), remedy));
                 continue;
             }
         };
         let rows = match new.spec.kind {
-            // The catalogue's count of these is a heartbeat old.
+            // The catalogue's row count of such a table is up to one heartbeat old.
             TableKind::Hashed if new.state == TableState::Mutable => {
                 let report = client.table_by_id(new.table)?.describe()?;
                 report.check_counted().map(|()| report.rows)?
@@ -456,10 +453,8 @@ fn faults_of(
         let before = old.map_or(0, |old| rows_of(&old.spec.kind, old.rows));
         if rows < before.div_ceil(2) {
             let (rows, before) = (of(rows, "row"), count(before));
-            faults.push((
-                format!("has {rows} in '{short}', and live has {before}"),
-                force(),
-            ));
+            let fault = format!("has {rows} in '{short}', and live has {before}");
+            faults.push((fault, force()));
         }
     }
     Ok(faults)

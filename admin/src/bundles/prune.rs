@@ -1,5 +1,5 @@
 //! Drops the old versions of a bundle that nobody reads. Readers hold no lease in the catalogue
-//! (I-9), so the nodes are asked. Whatever is in doubt is kept.
+//! (I-9), so the nodes are asked. A version that might be in use is kept.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::text::joined;
 
 /// A prune of a bundle, with the options of `mneme bundle prune`. It drops the versions that are
 /// older than `live`, have no label, and are not in use.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct Prune {
     bundle: String,
@@ -55,10 +55,7 @@ impl Prune {
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             bundle: name.into(),
-            idle: None,
-            keep: 0,
-            dry_run: false,
-            with_mutable: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -68,9 +65,9 @@ impl Prune {
         pub fn idle(impl Into<Option<Duration>>);
         /// Keeps at least so many of the newest versions.
         pub fn keep(usize);
-        /// Drops nothing, and says what would go.
+        /// Drops nothing, and reports what would be dropped.
         pub fn dry_run(bool);
-        /// The versions that may go although they have mutable tables.
+        /// The versions that may be dropped although they have mutable tables.
         pub fn with_mutable(impl Into<Vec<u64>>);
     }
 
@@ -114,7 +111,8 @@ impl Prune {
             Some(_) if record.versions.range(number..).count() <= self.keep => {
                 format!("it is among the newest {}", self.keep)
             }
-            // Its readers could not be told from those of the others.
+            // The readers of this version cannot be distinguished from those of the versions that
+            // reuse its tables.
             Some(_) if tables.is_empty() => "other versions reuse all its tables".into(),
             Some(_) => {
                 return match self.drop_unused(client, number, tables) {
@@ -141,7 +139,9 @@ impl Prune {
         let maps: Vec<TableMap> = maps.collect::<Result<_, ClientError>>()?;
         let is_mutable = |map: &TableMap| map.generation.0 == 0 && map.state != TableState::Loading;
         if maps.iter().any(is_mutable) && !self.with_mutable.contains(&number) {
-            let why = format!("it has mutable tables, which go only with --with-mutable {number}");
+            let why = format!(
+                "it has mutable tables, which are dropped only with --with-mutable {number}"
+            );
             return Ok(Some(why));
         }
         let idle = self.idle.unwrap_or(PRUNE_IDLE_DEFAULT).max(PRUNE_IDLE_MIN);
@@ -171,10 +171,8 @@ fn use_within(last: LastUse, idle: Duration) -> Option<String> {
     if last.has_views {
         Some("has a view".into())
     } else if is_recent(last.handle_idle_ms) {
-        Some(format!(
-            "was open in a reader {} ago",
-            ago(last.handle_idle_ms)
-        ))
+        let idle = ago(last.handle_idle_ms);
+        Some(format!("was open in a reader {idle} ago"))
     } else {
         is_recent(used_ms).then(|| format!("has been idle for only {}", ago(used_ms)))
     }
@@ -190,10 +188,8 @@ impl Pruned {
             "dropped"
         };
         let bundle = &self.bundle;
-        let dropped = self
-            .dropped
-            .iter()
-            .map(|number| format!("{verb} {bundle}@{number}"));
+        let dropped = self.dropped.iter();
+        let dropped = dropped.map(|number| format!("{verb} {bundle}@{number}"));
         let kept = self.kept.iter();
         let kept = kept.map(|own| format!("kept {bundle}@{}: {}", own.number, own.why));
         match joined(dropped.chain(kept), "\n") {

@@ -57,14 +57,8 @@ pub fn check_cluster(
     };
     let prefix = format!("{what}: ");
     if spec.tier == TierChoice::Disk {
-        check_needs(
-            client,
-            &spec,
-            &[files],
-            &prefix,
-            &rows,
-            "add a node or disk space",
-        )?;
+        let remedy = "add a node or disk space";
+        check_needs(client, &spec, &[files], &prefix, &rows, remedy)?;
         spec.tier = TierChoice::Auto;
         rows = format!("the index of {rows}");
     } else if sealed {

@@ -92,17 +92,14 @@ impl Growth {
     }
 
     pub(crate) fn needs(&self) -> Vec<MemoryNeed> {
-        let each = self
-            .on_nodes
-            .iter()
-            .map(|(node, bytes)| (vec![*node], *bytes));
-        let together = (self.unplaced > 0).then(|| {
+        let need = |nodes, bytes| MemoryNeed { nodes, bytes };
+        let each = self.on_nodes.iter();
+        let mut needs = Vec::from_iter(each.map(|(node, bytes)| need(vec![*node], *bytes)));
+        if self.unplaced > 0 {
             let own = self.takers.iter().filter_map(|n| self.on_nodes.get(n));
-            (self.takers.clone(), self.unplaced + own.sum::<u64>())
-        });
-        let all = each.chain(together);
-        all.map(|(nodes, bytes)| MemoryNeed { nodes, bytes })
-            .collect()
+            needs.push(need(self.takers.clone(), self.unplaced + own.sum::<u64>()));
+        }
+        needs
     }
 
     fn check(&self, client: &Client, spec: &TableSpec, remedy: &str) -> Result<(), AdminError> {
@@ -199,24 +196,13 @@ pub(crate) fn ensure_version_fits(
     incoming: &Incoming,
     replace_previous: bool,
 ) -> Result<(), AdminError> {
-    if let (_, Some(wanted)) = plan_version(client, table, incoming, replace_previous)? {
+    if let (_, Some(wanted)) = plan_version(client, table, incoming, replace_previous, &[])? {
         table.release_previous()?;
         // A node releases memory only after its readers are gone, so this check may fail too early.
         // The nodes check again when the load begins.
         let _ = wanted.check(client, &table.spec(), REMEDY);
     }
     Ok(())
-}
-
-/// Runs the checks of [`for_version`] without changing anything. Returns the table's net memory
-/// growth and, if the previous version must be released first, the free memory needed after that.
-pub(crate) fn plan_version(
-    client: &Client,
-    table: &Table,
-    incoming: &Incoming,
-    replace_previous: bool,
-) -> Result<(Growth, Option<Growth>), AdminError> {
-    plan_without(client, table, incoming, replace_previous, &[])
 }
 
 /// Checks that a version fits the memory and the quota once the `staged` versions are released, and
@@ -231,11 +217,13 @@ pub(crate) fn check_version_room(
     if !replace_previous || table.versions()?.previous.is_none() {
         check_version_quota(client, &table.map(), incoming, staged)?;
     }
-    plan_without(client, table, incoming, replace_previous, staged).map(drop)
+    plan_version(client, table, incoming, replace_previous, staged).map(drop)
 }
 
-/// As [`plan_version`], if the `staged` versions are released first.
-fn plan_without(
+/// Runs the checks of [`for_version`] as if the `staged` versions were released, and changes
+/// nothing. Returns the table's net memory growth and, if the previous version must be released
+/// first, the free memory needed after that.
+pub(crate) fn plan_version(
     client: &Client,
     table: &Table,
     incoming: &Incoming,
@@ -273,11 +261,9 @@ fn plan_without(
                 sealed_bytes_on(page, rows, spec.row_bytes(), dense.is_none()) + ids
             }
         };
+        let file_bytes = disk_bytes(rows, spec.row_bytes(), dense.is_none()) + ids;
         for node in nodes_of(&map, shard) {
-            files.add(
-                node.node,
-                disk_bytes(rows, spec.row_bytes(), dense.is_none()) + ids,
-            );
+            files.add(node.node, file_bytes);
             wanted.add(node.node, bytes(page_bytes([node], spec.tier)));
         }
         if nodes_of(&map, shard).all(|node| node.dead) {
@@ -304,12 +290,14 @@ fn plan_without(
         wanted.subtract(replica.node, memory_of(replica));
     }
     if on_disk {
-        check_files(
-            client,
-            spec,
-            files,
-            previous.as_ref().filter(|_| replace_previous),
-        )?;
+        if let Some(released) = previous.as_ref().filter(|_| replace_previous) {
+            files.free(released);
+        }
+        let disk_spec = TableSpec {
+            tier: TierChoice::Disk,
+            ..spec.clone()
+        };
+        files.check(client, &disk_spec, DISK_REMEDY)?;
     }
     let Some(previous) = previous else {
         return wanted.check(client, spec, remedy).map(|()| (wanted, None));
@@ -335,21 +323,6 @@ fn plan_without(
     Ok((beyond_previous, Some(wanted)))
 }
 
-/// Checks that the nodes have disk space for a new version once `released` is deleted.
-fn check_files(
-    client: &Client,
-    spec: &TableSpec,
-    mut files: Growth,
-    released: Option<&SealedVersion>,
-) -> Result<(), AdminError> {
-    released.into_iter().for_each(|version| files.free(version));
-    let on_disk = TableSpec {
-        tier: TierChoice::Disk,
-        ..spec.clone()
-    };
-    files.check(client, &on_disk, DISK_REMEDY)
-}
-
 fn is_viewed(client: &Client, table: &Table, version: &SealedVersion) -> Result<bool, ClientError> {
     if !Views::are_possible(table) {
         return Ok(false);
@@ -358,7 +331,8 @@ fn is_viewed(client: &Client, table: &Table, version: &SealedVersion) -> Result<
     Ok(holders.iter().any(|h| h.generation == version.generation))
 }
 
-/// Has the nodes read a table on disk, so that its bad blocks are mended or known to the catalogue.
+/// Makes the nodes scrub a table on disk, so that its bad blocks are repaired or reported to the
+/// catalogue.
 pub(crate) fn scrub_if_on_disk(client: &Client, table: &Table) -> Result<(), ClientError> {
     if !table.map().options.on_disk {
         return Ok(());
@@ -386,15 +360,12 @@ fn check_release(client: &Client, table: &Table, incoming: &Incoming) -> Result<
     if !(report.lost.is_empty() && report.out_of_service.is_empty())
         || has_bad_blocks(client, table)?
     {
-        return Err(Refusal::table_state(
-            client.name_in_errors(&map.spec),
-            "without its published version",
-            format!(
-                "the previous one is the last that is whole: leave --replace-previous out, or run \
-                 `mneme table rollback {name}` first"
-            ),
-        )
-        .into());
+        let remedy = format!(
+            "the previous version is the only complete one: leave --replace-previous out, or run \
+             `mneme table rollback {name}` first"
+        );
+        let shown = client.name_in_errors(&map.spec);
+        return Err(Refusal::table_state(shown, "without its published version", remedy).into());
     }
     check_disks(&map, &client.status()?)?;
     within_limits(client, &map.spec, incoming.rows, None)
@@ -415,7 +386,8 @@ fn check_version_quota<'v>(
     let more = freed.fold(rows, u64::saturating_sub);
     let name = map.spec.full_name();
     match client.check_quota(&name, more.saturating_mul(cost.row_bytes)) {
-        // The catalogue's words would advise a release that is counted already.
+        // The catalogue's message would advise releasing a version that this check already counts
+        // as released.
         Err(ClientError::Refused(
             refusal @ Refusal::OverQuota {
                 asked, used, limit, ..
@@ -536,16 +508,17 @@ fn takers<'a>(
 
 /// Checks that `nodes` available nodes are enough for the `least` copies that a shard needs.
 fn check_copies_left(map: &TableMap, nodes: usize, least: u32) -> Result<(), Refusal> {
-    let why = match nodes {
-        0 => return Err(Refusal::NoNodes),
-        _ if nodes >= least as usize => return Ok(()),
-        _ => format!(
-            "the emptied table would refuse pushes: it needs {least} copies, and {} can take \
-             shards; start more, or run `mneme table set {} --min-replicas N`",
-            of(nodes as u64, "node"),
-            map.spec.full_name(),
-        ),
-    };
+    if nodes == 0 {
+        return Err(Refusal::NoNodes);
+    } else if nodes >= least as usize {
+        return Ok(());
+    }
+    let why = format!(
+        "the emptied table would refuse pushes: it needs {least} copies, and {} can take shards; \
+         start more, or run `mneme table set {} --min-replicas N`",
+        of(nodes as u64, "node"),
+        map.spec.full_name(),
+    );
     Err(Refusal::unavailable(why))
 }
 

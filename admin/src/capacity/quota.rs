@@ -44,9 +44,8 @@ pub(crate) fn within_limits(
     if there.saturating_add(new) <= max.rows {
         return Ok(());
     }
-    Err(max
-        .refusal(&client.name_in_errors(spec), new, there, max.rows)
-        .into())
+    let name = client.name_in_errors(spec);
+    Err(max.refusal(&name, new, there, max.rows).into())
 }
 
 /// Returns the formula by which the table's mutable or sealed rows count towards a quota.
@@ -134,11 +133,11 @@ pub(crate) fn missing(table: &Table, keys: &Spool) -> Result<Spool, AdminError> 
         }
         out.resize(keys.len() * row_bytes, 0);
         let statuses = table.without_staleness().pull(keys, &mut out, &options)?;
-        let mut absent = keys
-            .iter()
-            .zip(statuses)
-            .filter(|(_, status)| *status != Status::Found);
-        absent.try_for_each(|(key, _)| missing.push(*key))?;
+        for (key, status) in keys.iter().zip(statuses) {
+            if status != Status::Found {
+                missing.push(*key)?;
+            }
+        }
     }
     Ok(missing)
 }

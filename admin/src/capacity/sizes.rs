@@ -13,30 +13,23 @@ use mneme_proto::schema::{SchemaError, TableKind, TableSpec, TierChoice};
 pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool, page_bytes: u64) -> u64 {
     let hashed = spec.kind == TableKind::Hashed;
     let layout = spec.dense_layout();
-    (0..spec.shards)
-        .map(|shard| match layout {
+    let shards = u64::from(spec.shards);
+    let row_bytes = spec.row_bytes();
+    let shard_bytes = |shard| {
+        let rows = match layout {
             Some(layout) => layout.rows_of_shard(shard),
-            None => {
-                let each = rows / u64::from(spec.shards);
-                let rest = rows % u64::from(spec.shards);
-                each + u64::from(u64::from(shard) < rest)
-            }
-        })
-        .map(|shard_rows| {
-            if spec.tier == TierChoice::Disk {
-                disk_index_bytes(shard_rows, hashed)
-            } else if sealed {
-                sealed_bytes_on(page_bytes, shard_rows, spec.row_bytes(), hashed)
-            } else {
-                mutable_bytes_on(
-                    page_bytes,
-                    shard_rows,
-                    spec.row_bytes(),
-                    spec.state_bytes(),
-                    hashed,
-                )
-            }
-        })
+            None => rows / shards + u64::from(u64::from(shard) < rows % shards),
+        };
+        if spec.tier == TierChoice::Disk {
+            disk_index_bytes(rows, hashed)
+        } else if sealed {
+            sealed_bytes_on(page_bytes, rows, row_bytes, hashed)
+        } else {
+            mutable_bytes_on(page_bytes, rows, row_bytes, spec.state_bytes(), hashed)
+        }
+    };
+    (0..spec.shards)
+        .map(shard_bytes)
         .fold(0, u64::saturating_add)
 }
 
@@ -79,17 +72,12 @@ pub fn check_copies(
     tier: TierChoice,
     copies: u32,
 ) -> Result<(), SchemaError> {
-    match cluster
-        .nodes
-        .iter()
-        .filter(|node| takes_shards(node, tier))
-        .count()
-    {
-        nodes if copies > 1 && nodes < copies as usize => {
-            Err(capacity::too_few_nodes(copies, nodes))
-        }
-        _ => Ok(()),
+    let takers = cluster.nodes.iter().filter(|node| takes_shards(node, tier));
+    let nodes = takers.count();
+    if copies > 1 && nodes < copies as usize {
+        return Err(capacity::too_few_nodes(copies, nodes));
     }
+    Ok(())
 }
 
 /// Sums the free bytes of a tier's pools over all live nodes.

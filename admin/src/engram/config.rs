@@ -72,7 +72,7 @@ impl ModelConfig {
         }
         let eos = &text["eos_token_id"];
         let pad = eos.get(0).unwrap_or(eos).as_i64();
-        let pad = pad.ok_or_else(|| format!("eos_token_id: {eos} is no token id"))?;
+        let pad = pad.ok_or_else(|| format!("eos_token_id: {eos} is not a token id"))?;
         let longest: u32 = field(text, "ngram_size", 3)?;
         if !(2..=ENGRAM_ORDER_MAX).contains(&longest) {
             return Err(format!(
@@ -87,11 +87,10 @@ impl ModelConfig {
             seed: field(text, "seed", model.default_seed())?,
             ..EngramGeometry::new(vocab, heads, vec![size; longest as usize - 1], layers, pad)
         };
+        let embed_dim = text["ple_embed_dim"].as_u64();
         Ok(Some(Self {
             parts: text["split_ngram_parts"].as_u64().unwrap_or(QWEN4_PARTS),
-            embed_dim: text["ple_embed_dim"]
-                .as_u64()
-                .or(text["hidden_size"].as_u64()),
+            embed_dim: embed_dim.or(text["hidden_size"].as_u64()),
             numbers: geometry.spec_of(model).map_err(|error| error.to_string())?,
             row_multiple: field(
                 text,
@@ -111,43 +110,26 @@ impl ModelConfig {
         // DeepSeek's configuration lacks the vocabulary map, which also compresses the pad id.
         let adds_map = is_deepseek && other.vocabulary.is_some();
         // Each setting has its name in Qwen4, and in DeepSeek.
-        let settings = [
-            (
-                ["vocab_size", "engram_compressed_vocab_size"],
-                own.vocab != other.vocab,
-            ),
-            (
-                ["eos_token_id", "engram_pad_token_id"],
-                own.pad != other.pad && !adds_map,
-            ),
-            (
-                ["ngram_size", "engram_max_ngram_size"],
-                own.orders != other.orders,
-            ),
-            (
-                ["heads_per_ngram", "engram_n_heads"],
-                own.heads != other.heads,
-            ),
-            (
-                ["ple_layer_ids", "engram_layer_ids"],
-                own.layers.len() != other.layers.len(),
-            ),
-            (
-                ["ngram_vocab_size_base", "engram_vocab_size"],
-                layers().any(|(a, b)| a.primes != b.primes),
-            ),
-            (
-                ["seed or model_type", "engram_layer_ids or model_type"],
-                layers().any(|(a, b)| a.multipliers != b.multipliers),
-            ),
-            (
-                ["vocabulary map"; 2],
-                own.vocabulary != other.vocabulary && !adds_map,
-            ),
-        ];
-        settings
-            .into_iter()
-            .find_map(|(names, differs)| differs.then_some(names[usize::from(is_deepseek)]))
+        let [qwen4, deepseek] = if own.vocab != other.vocab {
+            ["vocab_size", "engram_compressed_vocab_size"]
+        } else if own.pad != other.pad && !adds_map {
+            ["eos_token_id", "engram_pad_token_id"]
+        } else if own.orders != other.orders {
+            ["ngram_size", "engram_max_ngram_size"]
+        } else if own.heads != other.heads {
+            ["heads_per_ngram", "engram_n_heads"]
+        } else if own.layers.len() != other.layers.len() {
+            ["ple_layer_ids", "engram_layer_ids"]
+        } else if layers().any(|(a, b)| a.primes != b.primes) {
+            ["ngram_vocab_size_base", "engram_vocab_size"]
+        } else if layers().any(|(a, b)| a.multipliers != b.multipliers) {
+            ["seed or model_type", "engram_layer_ids or model_type"]
+        } else if own.vocabulary != other.vocabulary && !adds_map {
+            ["vocabulary map"; 2]
+        } else {
+            return None;
+        };
+        Some(if is_deepseek { deepseek } else { qwen4 })
     }
 }
 

@@ -118,7 +118,7 @@ fn row_schema(config: &Value) -> Result<RowSchema, String> {
     let values = setting::<NonZeroU32>(config, "engram_head_dim")?.get();
     if !values.is_multiple_of(BLOCK) {
         return Err(format!(
-            "engram_head_dim: {values} is no multiple of {BLOCK}: {SAVED_CONFIG}"
+            "engram_head_dim: {values} is not a multiple of {BLOCK}: {SAVED_CONFIG}"
         ));
     }
     let format = &lookup(config, "quantization_config")["engram_embed_quant"];

@@ -5,15 +5,15 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mneme_client::ClientError;
 use mneme_client::blocking::Table;
-use mneme_client::{ClientError, PullOptions};
 use mneme_files::{Checkpoint, CheckpointWriter, RowTensors};
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::schema::TableSpec;
 
 use super::config::ModelConfig;
 use super::qwen4::{self, whole_name};
-use crate::bulk::{PulledRows, ReadVersion, RowSource};
+use crate::bulk::{PulledRows, ReadVersion, RowSource, pull_options};
 use crate::export::columns_of;
 use crate::limits::{CHECKPOINT_PARTS_MAX, LONG_STEP_DEADLINE};
 use crate::setters::setters;
@@ -75,10 +75,7 @@ impl EngramExport {
         let mut model = Model::open(self.model.as_ref().unwrap_or(&self.folder))?;
         model.check_fit(spec, numbers)?;
         let parts = model.parts(spec)?;
-        let options = PullOptions {
-            deadline: self.deadline.or(Some(LONG_STEP_DEADLINE)),
-            ..PullOptions::default()
-        };
+        let options = pull_options(false, self.deadline.or(Some(LONG_STEP_DEADLINE)));
         // A table that cannot be read fails before the dense weights are copied.
         table.pull(&[0], &mut vec![0; spec.row_bytes() as usize], &options)?;
         table.note_export()?;
@@ -94,12 +91,8 @@ impl EngramExport {
             progress(now);
             Ok::<_, ExportError>(())
         })?;
-        Ok(Exported::new(
-            spec,
-            numbers.rows(),
-            false,
-            vec![writer.finish()?],
-        ))
+        let files = vec![writer.finish()?];
+        Ok(Exported::new(spec, numbers.rows(), false, files))
     }
 
     fn begin(&self, model: &mut Model<'_>) -> Result<CheckpointWriter, ExportError> {
@@ -115,7 +108,7 @@ impl EngramExport {
             None if checkpoint.names().all(keeps) => Ok(CheckpointWriter::extend(checkpoint)?),
             None => Err(misfit(
                 &self.folder,
-                "it has n-gram rows already: export to a new folder, and name this one by --model",
+                "it has n-gram rows already: export to a new folder, and pass this one as --model",
             )),
         }
     }
@@ -163,10 +156,8 @@ impl<'a> Model<'a> {
         let differs = |what: &str| {
             let table = spec.full_name();
             let remedy = "name the model that the table was imported from or trained with";
-            Err(misfit(
-                folder,
-                format!("it differs from table '{table}' in {what}: {remedy}"),
-            ))
+            let why = format!("it differs from table '{table}' in {what}: {remedy}");
+            Err(misfit(folder, why))
         };
         if let Some(setting) = self.config.difference(numbers) {
             return differs(&format!("its {setting}"));
@@ -186,15 +177,10 @@ impl<'a> Model<'a> {
 
     /// The tensors for the table's rows: each layer is padded, and split into equal shards.
     fn parts(&self, spec: &TableSpec) -> Result<Vec<RowTensors>, ExportError> {
-        let ModelConfig {
-            parts,
-            row_multiple,
-            ..
-        } = self.config;
-        if ![parts, row_multiple]
-            .iter()
-            .all(|n| (1..=CHECKPOINT_PARTS_MAX).contains(n))
-        {
+        let parts = self.config.parts;
+        let row_multiple = self.config.row_multiple;
+        let allowed = 1..=CHECKPOINT_PARTS_MAX;
+        if !allowed.contains(&parts) || !allowed.contains(&row_multiple) {
             let settings = "split_ngram_parts and make_ngram_vocab_size_divisible_by";
             let why = format!("{settings} must be within 1 to {CHECKPOINT_PARTS_MAX}");
             return Err(misfit(self.folder, why));

@@ -1,7 +1,7 @@
 //! Imports the n-gram rows of a model's checkpoint into an Engram table.
 //!
 //! `config` reads the hash parameters, and `source` finds and checks the rows before any is sent.
-//! `export` is the way back.
+//! `export` writes a table back into a checkpoint.
 
 mod config;
 mod deepseek;
@@ -72,12 +72,17 @@ impl EngramImport {
         pub fn numbers(Option<EngramSpec>);
         /// Takes rows without hash parameters, which are then pulled by row id.
         pub fn raw_index(bool);
-    }
-
-    /// Refuses a table that exists.
-    pub fn create(self, create: bool) -> Self {
-        let base = self.base.create(create);
-        Self { base, ..self }
+        /// Refuses a table that exists.
+        pub fn create(bool) in base;
+        /// The memory tier of a new table.
+        pub fn tier(Option<TierChoice>) in base;
+        /// The copies of each shard of a new table.
+        pub fn replicas(Option<u32>) in base;
+        /// The copies that a shard of a new table needs to take pushes.
+        pub fn min_replicas(Option<u32>) in base;
+        /// The nodes that each copy of a new table is placed on. A later version may repeat the
+        /// number.
+        pub fn nodes(Option<u32>) in base;
     }
 
     /// Creates a mutable table that trains the rows with this optimizer. Rows that are narrower
@@ -88,30 +93,6 @@ impl EngramImport {
     }
 
     version_setters!(base.version);
-
-    /// The memory that the rows of a new table lie in.
-    pub fn tier(self, tier: Option<TierChoice>) -> Self {
-        let base = self.base.tier(tier);
-        Self { base, ..self }
-    }
-
-    /// The copies of each shard of a new table.
-    pub fn replicas(self, replicas: Option<u32>) -> Self {
-        let base = self.base.replicas(replicas);
-        Self { base, ..self }
-    }
-
-    /// The copies that a shard of a new table needs to take pushes.
-    pub fn min_replicas(self, min_replicas: Option<u32>) -> Self {
-        let base = self.base.min_replicas(min_replicas);
-        Self { base, ..self }
-    }
-
-    /// The nodes that each copy of a new table is placed on. A later version may repeat the number.
-    pub fn nodes(self, nodes: Option<u32>) -> Self {
-        let base = self.base.nodes(nodes);
-        Self { base, ..self }
-    }
 
     /// Checks the file and stores its rows.
     ///
@@ -138,10 +119,8 @@ impl EngramImport {
             Some(spec) => self.numbers_of(spec)?,
             None => self.numbers.clone(),
         };
-        let table = existing
-            .as_ref()
-            .map(|_| client.table(&self.base.name))
-            .transpose()?;
+        let table = existing.as_ref().map(|_| client.table(&self.base.name));
+        let table = table.transpose()?;
         let began = table.as_ref().map(Target::existing);
         let mut source = EngramRows::open(self, known)?;
         let file = self.base.file.display().to_string();
@@ -174,9 +153,8 @@ impl EngramImport {
                 imported.add(version.publish(&mut converted, progress)?);
             }
         }
-        if source
-            .numbers
-            .is_some_and(|own| own.is_drawn_by(EngramModel::Qwen4Exp))
+        if let Some(numbers) = source.numbers
+            && numbers.is_drawn_by(EngramModel::Qwen4Exp)
         {
             let table = table.map_or_else(|| client.table(&self.base.name), Ok)?;
             imported.warnings.extend(other_rule(&table.map(), true));
@@ -185,47 +163,36 @@ impl EngramImport {
     }
 
     fn validate(&self) -> Result<(), AdminError> {
-        let refuse = |line: &str| Err(AdminError::Options(line.into()));
         if let Some(numbers) = &self.numbers {
             numbers.validate(numbers.rows()).map_err(Refusal::from)?;
-            if self.raw_index {
-                return refuse(
-                    "--raw-index is for rows without multipliers, primes and offsets: there are \
-                     some",
-                );
-            }
         }
-        if !self.base.create && self.base.replicas.or(self.base.min_replicas).is_some() {
-            return refuse("--replicas and --min-replicas need --create");
-        }
-        if !self.base.create && (self.base.version.shards.is_some() || self.base.tier.is_some()) {
-            return refuse("--shards and --tier need --create");
-        }
-        if self.optimizer.is_some() && self.base.tier == Some(TierChoice::Disk) {
-            return refuse("--tier disk is for sealed rows: leave --optimizer out");
-        }
-        let version = &self.base.version;
-        if self.optimizer.is_some() && (version.no_publish || version.replace_previous) {
-            return refuse(
-                "--optimizer makes a mutable table, which has no versions: leave --no-publish and \
-                 --replace-previous out",
-            );
-        }
+        let base = &self.base;
+        let version = &base.version;
+        let is_mutable = self.optimizer.is_some();
         let is_for_versions = version.quantize.is_some() || version.if_version.is_some();
-        if self.optimizer.is_some() && (is_for_versions || version.min_rows > 0) {
-            return refuse(
-                "--quantize, --min-rows and --if-version are for sealed versions: leave them or \
-                 --optimizer out",
-            );
-        }
         let scales = self.scales.len();
         let tensors = self.tensors.len();
-        if scales != 0 && scales != tensors {
-            return refuse(&format!(
-                "--scale names {scales} tensors, --tensor {tensors}"
-            ));
-        }
-        Ok(())
+        let why = if self.numbers.is_some() && self.raw_index {
+            "--raw-index is for rows without multipliers, primes and offsets: leave out either the \
+             option or those parameters"
+        } else if !base.create && base.replicas.or(base.min_replicas).is_some() {
+            "--replicas and --min-replicas need --create"
+        } else if !base.create && (version.shards.is_some() || base.tier.is_some()) {
+            "--shards and --tier need --create"
+        } else if is_mutable && base.tier == Some(TierChoice::Disk) {
+            "--tier disk is for sealed rows: leave --optimizer out"
+        } else if is_mutable && (version.no_publish || version.replace_previous) {
+            "--optimizer makes a mutable table, which has no versions: leave --no-publish and \
+             --replace-previous out"
+        } else if is_mutable && (is_for_versions || version.min_rows > 0) {
+            "--quantize, --min-rows and --if-version are for sealed versions: leave them or \
+             --optimizer out"
+        } else if scales != 0 && scales != tensors {
+            &format!("--scale names {scales} tensors, --tensor {tensors}")
+        } else {
+            return Ok(());
+        };
+        Err(AdminError::Options(why.into()))
     }
 
     /// Returns the existing table's hash parameters. Fails if the options contradict that table.
@@ -246,8 +213,8 @@ impl EngramImport {
                  `mneme table describe {name}`"
             ))),
             (None, _) if !self.raw_index => Err(AdminError::Mismatch(format!(
-                "table '{name}' has no multipliers, primes and offsets and can get none: import \
-                 under another name, or say --raw-index"
+                "table '{name}' has no multipliers, primes and offsets and they cannot be added: \
+                 import under another name, or give --raw-index"
             ))),
             (own, _) => Ok(own.cloned()),
         }
@@ -265,7 +232,8 @@ impl EngramImport {
         let rows = source.total_rows();
         if spec.kind != (TableKind::Dense { rows }) {
             let found = of(rows, "row");
-            let line = format!("{file} has {found}, table '{name}' is not dense with as many");
+            let line =
+                format!("{file} has {found}, but table '{name}' is not a dense table of that size");
             return Err(AdminError::Mismatch(line));
         }
         let own = elements(&spec.schema);
@@ -336,13 +304,13 @@ impl EngramImport {
 pub(crate) fn other_rule(table: &TableMap, pad_ends_text: bool) -> Option<String> {
     (table.options.pad_ends_text != pad_ends_text).then(|| {
         let how = if pad_ends_text {
-            "reach over"
+            "continue across"
         } else {
-            "begin anew after"
+            "restart after"
         };
         format!(
-            "the n-grams of table '{}' {how} the end-of-text id, and those of these rows do not: \
-             a table keeps its rule, so use a new one, in cluster version 2",
+            "the n-grams of table '{}' {how} the end-of-text id, and those of these rows do not: a \
+             table's rule cannot change, so use a new table (which needs cluster version 2)",
             table.spec.full_name()
         )
     })

@@ -56,22 +56,15 @@ pub(super) fn modules<'a>(names: impl Iterator<Item = &'a str>) -> Vec<String> {
 /// The prefixes of the modules whose rows are in the checkpoint.
 pub(super) fn modules_with_rows(checkpoint: &Checkpoint) -> Vec<String> {
     let rows = format!("{MODULE}{ROWS}");
-    modules(
-        checkpoint
-            .names()
-            .filter(|name| whole_name(name).ends_with(&rows)),
-    )
+    let has_rows = |name: &&str| whole_name(name).ends_with(&rows);
+    modules(checkpoint.names().filter(has_rows))
 }
 
 /// Whether the tensor `name` is one number. It counts as one if its file is missing, because an
 /// import needs only the files that have rows.
 pub(super) fn is_scalar(checkpoint: &mut Checkpoint, name: &str) -> bool {
-    checkpoint.contains(name)
-        && checkpoint
-            .shape(name)
-            .iter()
-            .flatten()
-            .all(|&axis| axis == 1)
+    let is_one = |shape: Vec<u64>| shape.iter().all(|&axis| axis == 1);
+    checkpoint.contains(name) && checkpoint.shape(name).ok().is_none_or(is_one)
 }
 
 /// The name of the tensor with the scales of each of a module's rows, if there is one.

@@ -48,16 +48,9 @@ impl<'a> EngramRows<'a> {
             numbers: known,
             warnings: Vec::from_iter(mneme_files::unlisted_model(&import.base.file)),
         };
-        let modules = source
-            .checkpoint
-            .as_ref()
-            .map(qwen4::modules_with_rows)
-            .unwrap_or_default();
-        let of_deepseek = source
-            .checkpoint
-            .as_ref()
-            .map(deepseek::tensors)
-            .unwrap_or_default();
+        let checkpoint = source.checkpoint.as_ref();
+        let modules = checkpoint.map_or(Vec::new(), qwen4::modules_with_rows);
+        let of_deepseek = checkpoint.map_or(Vec::new(), deepseek::tensors);
         let is_model = !modules.is_empty() || !of_deepseek.is_empty();
         // Ignore `config.json` for an unrelated tensor file that merely lies in a model's folder.
         let reads_config = !import.raw_index
@@ -133,12 +126,10 @@ impl<'a> EngramRows<'a> {
             return Ok(None);
         };
         if let Some(setting) = self.numbers.as_ref().and_then(|own| config.difference(own)) {
+            let name = &self.import.base.name;
             let (whose, remedy) = match self.import.numbers {
                 Some(_) => ("the given parameters".to_owned(), "leave them out"),
-                None => (
-                    format!("table '{}'", self.import.base.name),
-                    "import under another name",
-                ),
+                None => (format!("table '{name}'"), "import under another name"),
             };
             let why = format!("config.json differs from {whose} in its {setting}");
             if !overrides {

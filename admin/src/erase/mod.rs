@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, KeyType, NodeProblem, Refusal};
-use mneme_files::{RowKeys, is_padded, padded_warning};
+use mneme_files::RowKeys;
 use mneme_proto::bundle::BundleName;
 use mneme_proto::cache::not_for_caches;
 use mneme_proto::health::Sickness;
@@ -19,12 +19,12 @@ use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::publish::{FoundRows, Source};
 use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 
-use crate::AdminError;
 use crate::limits::ERASURE_ROUNDS_MAX;
 use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::text::joined;
 use crate::version::current_map;
+use crate::{AdminError, keyed};
 pub use report::{Erased, ErasedTable};
 use table::{TableErasure, served_rows};
 
@@ -39,7 +39,7 @@ use table::{TableErasure, served_rows};
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct Erase {
     tables: Vec<String>,
@@ -56,11 +56,7 @@ impl Erase {
     pub fn new(tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             tables: tables.into_iter().map(Into::into).collect(),
-            keys: RowKeys::default(),
-            hash_ids: false,
-            dry_run: false,
-            release_mutable: false,
-            deadline: None,
+            ..Self::default()
         }
     }
 
@@ -70,7 +66,7 @@ impl Erase {
         /// The keys are string ids, and tables of integer keys have their rows under their
         /// [`string_key`](mneme_client::string_key), as the hashed tables of torch's `attach` do.
         pub fn hash_ids(bool);
-        /// Changes nothing, and says what would go.
+        /// Changes nothing, and reports what would be erased.
         pub fn dry_run(bool);
         /// Deletes all the mutable rows that a sealed version replaced, if they have one of the
         /// keys. They may be the only copy of a training's state.
@@ -141,15 +137,12 @@ impl Erase {
             erased.remaining.clear();
             return Ok(erased);
         }
-        let padded = keys.strings.iter().flatten().filter(|id| is_padded(id));
-        erased
-            .warnings
-            .extend(padded_warning(padded.count() as u64));
+        erased.warnings.extend(keyed::padded_ids_warning(&keys));
         if key_type_of(&tables)? == KeyType::U64 {
             keys.strings = None;
         }
         let mut done = Vec::<Table>::new();
-        // Meanwhile a name may pass to another table, and a bundle may get a version.
+        // Meanwhile a table may be created again under its name, or a bundle may get a new version.
         for _ in 0..ERASURE_ROUNDS_MAX {
             for table in tables {
                 let mut erasure = TableErasure::new(self, client, &table, &keys);
@@ -170,7 +163,12 @@ impl Erase {
                 break;
             }
         }
-        let late = |table| format!("table '{}' is new: stop what makes it", name_of(table));
+        let late = |table| {
+            format!(
+                "table '{}' was created during the erasure: stop the job that creates it",
+                name_of(table)
+            )
+        };
         erased.remaining.extend(tables.iter().map(late));
         let missed = self.missed_warning(&erased, &done, &keys);
         erased.warnings.extend(missed);
@@ -204,7 +202,7 @@ impl Erase {
         let has_missed = erased.tables.iter().all(|own| own.rows < erased.keys);
         if has_missed && ids.any(|id| id.contains([',', '\t'])) {
             let line = "not all ids were found, and a comma or a tab counts as part of an id: if \
-                        it is not, repeat this with one id on each line";
+                        it separates ids, repeat the erasure with one id on each line";
             return Some(line.into());
         }
         if !erased.remaining.is_empty() || erased.tables.iter().any(ErasedTable::had_rows) {
@@ -226,9 +224,8 @@ impl Erase {
     /// Opens all tables, each once, and checks that the client may erase their rows.
     fn open(&self, client: &Client, erased: &mut Erased) -> Result<Vec<Table>, AdminError> {
         if !client.has_cluster_version(CLUSTER_VERSION_FOURTH)? {
-            return Err(
-                Refusal::needs_cluster_version("an erasure", CLUSTER_VERSION_FOURTH).into(),
-            );
+            let refusal = Refusal::needs_cluster_version("an erasure", CLUSTER_VERSION_FOURTH);
+            return Err(refusal.into());
         }
         let mut tables = Vec::new();
         for name in &self.tables {
@@ -255,7 +252,8 @@ impl Erase {
     }
 }
 
-/// The error of an erasure that has stopped at the last of its tables, with what it has given up.
+/// The error of an erasure that failed at the last of these tables. It lists the changes made so
+/// far.
 fn stopped(error: AdminError, erased: &Erased) -> AdminError {
     let last = erased.tables.last().map_or("", |own| &own.table);
     let mut about = format!("erasing stopped at table '{last}', so run it again");
@@ -298,7 +296,8 @@ fn by_name(client: &Client, name: &str, warnings: &mut Vec<String>) -> Result<Ta
         && client.bundle_record(&bundle.to_string()).is_ok()
     {
         warnings.push(format!(
-            "table '{name}' is of one version of a bundle: {bundle}:{short} stands for all"
+            "table '{name}' belongs to one version of a bundle: name {bundle}:{short} to erase \
+             from all versions"
         ));
     }
     Ok(table)
@@ -387,18 +386,19 @@ fn of_bundle(
     Ok(tables.collect::<Result<_, _>>()?)
 }
 
-/// Names the nodes that may hold rows of any table, of which the catalogue does not know.
+/// Names the nodes that may hold erased rows without the catalogue's knowledge.
 fn of_nodes(client: &Client) -> Result<Vec<String>, ClientError> {
     let mut lines = Vec::new();
     for node in client.status()?.nodes.iter().filter(|node| node.entry.dead) {
         let name = &node.entry.name;
         lines.push(format!(
             "node '{name}' is dead, and its disk may hold the rows: start it; if it is gone for \
-             good, see in `mneme status` what only it has, before you remove it and wipe its disk"
+             good, check in `mneme status` which shards have no other copy, before you remove it \
+             and wipe its disk"
         ));
     }
     for problem in client.health()?.nodes {
-        // A node cannot delete files from a sick disk, or renew its log there.
+        // On a failing disk a node can neither delete files nor rewrite its log.
         let of_disk = [Sickness::DiskHung, Sickness::DiskFull, Sickness::DiskFailed];
         if [NodeProblem::FILES_ASIDE, NodeProblem::LOG_KEPT].contains(&&*problem.cause)
             || of_disk.iter().any(|own| own.word() == problem.cause)

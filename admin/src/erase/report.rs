@@ -73,12 +73,8 @@ impl ErasedTable {
         let rows = of(self.rows, "served row");
         let mut parts = vec![format!("{} {rows}", did("erased", "erase"))];
         if let Some(old) = self.replaced_version {
-            let by = self.new_version.map(|new| format!(" by {new}"));
-            let replaced = did("replaced", "replace");
-            parts.push(format!(
-                "{replaced} version {old}{}",
-                by.unwrap_or_default()
-            ));
+            let by = String::from_iter(self.new_version.map(|new| format!(" by {new}")));
+            parts.push(format!("{} version {old}{by}", did("replaced", "replace")));
         }
         if let Some(previous) = self.released_previous {
             parts.push(format!(
@@ -106,11 +102,8 @@ impl Erased {
         }
         let mut lines = vec![format!("looked for {}", of(self.keys, "key"))];
         lines.extend(self.tables.iter().map(|own| own.text(self.dry_run)));
-        lines.extend(
-            self.remaining
-                .iter()
-                .map(|line| format!("not erased: {line}")),
-        );
+        let remaining = self.remaining.iter();
+        lines.extend(remaining.map(|line| format!("not erased: {line}")));
         let places = match &self.repositories[..] {
             [] => String::new(),
             names => format!(" (repositories: {})", joined(names, ", ")),

@@ -1,12 +1,12 @@
 //! Erases rows from one table and its versions.
 //!
 //! A round plans first, then replaces the published version, and deletes the others last. It
-//! deletes them earlier only for their room, once it knows that the new version will fit.
+//! deletes them earlier only to make room, and only if the new version is then known to fit.
 
 use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, PullOptions, PushMode, PushOptions, Refusal, Status, Values};
+use mneme_client::{ClientError, PushMode, Refusal, Status, Values};
 use mneme_files::RowKeys;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::{TableMap, TableState};
@@ -24,7 +24,7 @@ use crate::{AdminError, Progress, capacity, holders_text, keyed};
 /// The version under which nodes search the mutable rows that the first version replaced.
 const KEPT_MUTABLE: TableGeneration = TableGeneration(0);
 
-/// What a round has found beside the published version, and is to delete.
+/// The versions and loads, other than the published version, that a round will delete.
 #[derive(Default)]
 struct Releases {
     /// The running loads, whose rows are not known.
@@ -46,7 +46,7 @@ pub(super) struct TableErasure<'a> {
     table: &'a Table,
     keys: &'a RowKeys,
     options: VersionOptions,
-    /// What it has done so far.
+    /// The changes made so far.
     pub(super) done: ErasedTable,
     pub(super) warnings: Vec<String>,
 }
@@ -97,7 +97,7 @@ impl<'a> TableErasure<'a> {
             remaining.append(&mut left);
             if !is_settled {
                 remaining.push(format!(
-                    "table '{name}' keeps getting other versions: stop what publishes them"
+                    "table '{name}' keeps getting new versions: stop the job that publishes them"
                 ));
             }
             break;
@@ -112,7 +112,8 @@ impl<'a> TableErasure<'a> {
         Ok(())
     }
 
-    /// Goes through all that the table has. Returns false if it has another version afterwards.
+    /// Erases from all versions of the table. Returns false if the table got another version
+    /// meanwhile.
     fn round(
         &mut self,
         left: &mut Vec<String>,
@@ -146,7 +147,8 @@ impl<'a> TableErasure<'a> {
             self.done.released_mutable = true;
         }
         if self.client.has_cluster_version(CLUSTER_VERSION_FIFTH)? {
-            // A job that began until now is refused, unless the next map shows its version.
+            // From here on, jobs that began earlier are refused. Any version that they have already
+            // published is in the next map.
             self.step(EraseStep::End(()))?;
         }
         let after = self.map()?;
@@ -192,7 +194,7 @@ impl<'a> TableErasure<'a> {
             };
             left.push(format!(
                 "{what} of table '{name}' could not be searched in full: wait until its nodes are \
-                 up and have read their files, or give all those rows up with `mneme table release \
+                 up and have read their files, or delete all those rows with `mneme table release \
                  {name} {option}`"
             ));
         }
@@ -222,8 +224,8 @@ impl<'a> TableErasure<'a> {
             releases.mutable = self.erase.release_mutable;
             if !releases.mutable {
                 left.push(format!(
-                    "table '{}' keeps them among the mutable rows that its first version replaced: \
-                     --release-mutable deletes all of those, with their optimizer state",
+                    "table '{}' still has these keys in the mutable rows that its first version \
+                     replaced: --release-mutable deletes all of those, with their optimizer state",
                     self.done.table
                 ));
             }
@@ -236,8 +238,8 @@ impl<'a> TableErasure<'a> {
         Ok(releases)
     }
 
-    /// Returns the keys that the published version holds. Fails if that version is not whole,
-    /// because it could then neither be copied nor stand in for the `releases`.
+    /// Returns the keys that the published version holds. Fails if that version is incomplete: it
+    /// could not be copied, and the versions in `releases` might be the only complete ones.
     fn search_published(
         &self,
         base: TableGeneration,
@@ -272,9 +274,11 @@ impl<'a> TableErasure<'a> {
         self.table.abandon_load(load)?;
         let stays = self.map()?.loads.contains(&load);
         let name = &self.done.table;
-        left.extend(
-            stays.then(|| format!("no node has released version {load} of table '{name}'")),
-        );
+        if stays {
+            left.push(format!(
+                "no node has released version {load} of table '{name}'"
+            ));
+        }
         Ok(!stays)
     }
 
@@ -309,10 +313,7 @@ impl<'a> TableErasure<'a> {
             self.done.rows += if self.erase.dry_run {
                 served_rows(self.table, &keys, deadline)?
             } else {
-                let options = PushOptions {
-                    deadline,
-                    ..PushOptions::default()
-                };
+                let options = bulk::push_settings(false, deadline);
                 let pushed =
                     keyed::push(self.table, PushMode::Delete, &keys, Values::None, options);
                 if pushed.is_err() {
@@ -350,22 +351,16 @@ impl<'a> TableErasure<'a> {
             dense_rows: None,
             deadline: self.options.deadline(),
         };
-        let mut rows = MergedRows::plan(self.client, self.table, changes, progress)?;
-        let merged =
-            capacity::check_version_room(self.client, self.table, &rows.incoming, false, &[])
-                .and_then(|()| self.publish(base, &mut rows, progress));
+        let Self { client, table, .. } = *self;
+        let mut rows = MergedRows::plan(client, table, changes, progress)?;
+        let merged = capacity::check_version_room(client, table, &rows.incoming, false, &[])
+            .and_then(|()| self.publish(base, &mut rows, progress));
         self.done.new_version = match merged {
             Err(error) if is_lack_of_room(&error) && releases.has_versions() => {
                 let mut staged = self.table.versions()?.staged;
                 staged.retain(|own| releases.staged.contains(&own.generation));
                 let previous = releases.previous.is_some();
-                capacity::check_version_room(
-                    self.client,
-                    self.table,
-                    &rows.incoming,
-                    previous,
-                    &staged,
-                )?;
+                capacity::check_version_room(client, table, &rows.incoming, previous, &staged)?;
                 self.release_versions(releases, left)?;
                 self.warnings.push(format!(
                     "table '{}' has no room for one more version, so its other versions with \
@@ -381,7 +376,8 @@ impl<'a> TableErasure<'a> {
         Ok(())
     }
 
-    /// Puts `rows` in the place of `base`. Returns their version, or `None` in a dry run.
+    /// Publishes `rows` in place of the version `base`. Returns the new version, or `None` in a dry
+    /// run.
     fn publish(
         &self,
         base: TableGeneration,
@@ -429,10 +425,7 @@ pub(super) fn served_rows(
     keys: &RowKeys,
     deadline: Option<Duration>,
 ) -> Result<u64, ClientError> {
-    let options = PullOptions {
-        deadline,
-        ..PullOptions::default()
-    };
+    let options = bulk::pull_options(false, deadline);
     let stride = table.spec().row_bytes() as usize;
     let mut found = 0;
     for batch in bulk::batch_ranges(keys.numbers.len(), stride) {

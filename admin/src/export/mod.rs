@@ -11,10 +11,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mneme_client::blocking::Table;
-use mneme_client::{ClientError, Plane, PullOptions};
-use mneme_files::{
-    CATCH_UP, Column, Form, Format, KeyColumn, RowKeys, RowWriter, Spool, has_npy_type,
-};
+use mneme_client::{ClientError, PullOptions};
+use mneme_files::{CATCH_UP, Column, Format, KeyColumn, RowKeys, RowWriter, Spool, has_npy_type};
 use mneme_proto::frame::Missing;
 use mneme_proto::map::TableMap;
 use mneme_proto::retention::Usage;
@@ -31,12 +29,12 @@ use crate::limits::LONG_STEP_DEADLINE;
 use crate::missing::{missing_line, missing_shards};
 use crate::s3::Outgoing;
 use crate::setters::setters;
-use crate::text::{bytes, of, shards_text};
+use crate::text::{bytes, joined, of, shards_text};
 use crate::{Definition, ExportError, Progress};
 use partial::ShardRows;
 
 /// An export to a `.safetensors`, `.npy`, `.npz` or `.parquet` file, with its options.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct Export {
     file: PathBuf,
@@ -49,7 +47,7 @@ pub struct Export {
 }
 
 /// What was exported.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[non_exhaustive]
 pub struct Exported {
     /// The table's name.
@@ -87,35 +85,29 @@ impl Exported {
             rows,
             bytes: rows * record_bytes(spec, with_state) as u64,
             files,
-            state_left_out: false,
-            missing_shards: Vec::new(),
-            lost_rows: None,
-            not_found: None,
-            not_kept: Vec::new(),
+            ..Self::default()
         }
     }
 
     /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
-        let files: Vec<String> = self.files.iter().map(|f| f.display().to_string()).collect();
+        let files = joined(self.files.iter().map(|file| file.display()), ", ");
         let rows = of(self.rows, "row");
         let size = bytes(self.bytes);
         let note = match self.not_found {
             Some(keys) => format!("; the default row for {}", of(keys, "key")),
             None if !self.missing_shards.is_empty() => {
-                format!(
-                    "; missing shards: {} (by number)",
-                    shards_text(&self.missing_shards)
-                )
+                let shards = shards_text(&self.missing_shards);
+                format!("; missing shards: {shards} (by number)")
             }
             None if self.state_left_out => "; optimizer state is left out (--state adds it)".into(),
             None => String::new(),
         };
-        let lost = self
-            .lost_rows
-            .map(|rows| format!("; lost in bad blocks: {}", of(rows.get(), "row")))
-            .unwrap_or_default();
+        let lost = match self.lost_rows {
+            Some(rows) => format!("; lost in bad blocks: {}", of(rows.get(), "row")),
+            None => String::new(),
+        };
         let not_kept = match self.not_kept.join(", ") {
             none if none.is_empty() => none,
             all => format!(
@@ -124,9 +116,8 @@ impl Exported {
             ),
         };
         format!(
-            "table '{}': {rows}, {size} in {}{note}{lost}{not_kept}",
-            listed_name(&self.tenant, &self.table, TENANT_DEFAULT),
-            files.join(", ")
+            "table '{}': {rows}, {size} in {files}{note}{lost}{not_kept}",
+            listed_name(&self.tenant, &self.table, TENANT_DEFAULT)
         )
     }
 }
@@ -138,12 +129,7 @@ impl Export {
     pub fn new(file: impl Into<PathBuf>) -> Self {
         Self {
             file: file.into(),
-            state: false,
-            partial: false,
-            raw: false,
-            cast: None,
-            min_count: 0,
-            deadline: Some(LONG_STEP_DEADLINE),
+            ..Self::default()
         }
     }
 
@@ -161,6 +147,8 @@ impl Export {
         /// Leaves out the rows that were pushed to fewer than `min_count` times. Only a mutable
         /// table with a [`Retention`](mneme_client::Retention) counts them.
         pub fn min_count(u32);
+        /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
+        pub fn deadline(Option<Duration>);
     }
 
     /// Refuses `min_count` if the table keeps no push counts, or cannot count that high.
@@ -181,12 +169,8 @@ impl Export {
         }))
     }
 
-    /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
-    pub fn deadline(self, deadline: Option<Duration>) -> Self {
-        Self {
-            deadline: deadline.or(Some(LONG_STEP_DEADLINE)),
-            ..self
-        }
+    fn step_deadline(&self) -> Option<Duration> {
+        self.deadline.or(Some(LONG_STEP_DEADLINE))
     }
 
     /// Writes the table's rows.
@@ -269,16 +253,16 @@ impl Export {
             .then(|| ShardRows::list(self, table, &readable))
             .transpose()?;
         let lost_rows = listed.as_ref().map_or(0, |(source, _)| source.lost_rows);
+        let spool = || Spool::beside(&self.file, spec.key_type);
         let exported = if is_spooled {
             let scan = |shard: &u32| {
-                let scan = table.scan_shard(*shard, self.deadline);
+                let scan = table.scan_shard(*shard, self.step_deadline());
                 scan.with_state(self.state).min_count(self.min_count)
             };
-            let spool = Spool::beside(&self.file, spec.key_type);
             let stride = record_bytes(spec, self.state);
             let scans = readable.iter().map(scan);
             let mut source =
-                SpooledRows::scan::<ExportError>(table, scans, stride, spool, || Ok(()))?;
+                SpooledRows::scan::<ExportError>(table, scans, stride, spool(), || Ok(()))?;
             let key_column = source.rows.key_column();
             self.write(&begun, &mut source, key_column, progress)?
         } else if let Some((mut source, key_column)) =
@@ -286,20 +270,11 @@ impl Export {
         {
             self.write(&begun, &mut source, key_column, progress)?
         } else {
-            let keys = bulk::sorted_keys::<ExportError>(
-                table,
-                Spool::beside(&self.file, spec.key_type),
-                self.deadline,
-            )?;
+            let keys = bulk::sorted_keys::<ExportError>(table, spool(), self.step_deadline())?;
             // A key that another version lacks is an error, not a row of zeros.
             let options = PullOptions::missing(Missing::Error);
-            self.write_pulled(
-                &table.without_staleness(),
-                &begun,
-                keys.as_ref(),
-                options,
-                progress,
-            )?
+            let table = table.without_staleness();
+            self.write_pulled(&table, &begun, keys.as_ref(), options, progress)?
         };
         Ok(Exported {
             state_left_out: !self.state && !is_sealed && spec.state_bytes() > 0,
@@ -326,18 +301,11 @@ impl Export {
         export.through_copy(|export| {
             let mut listed = Spool::beside(&export.file, keys.key_type());
             keys.entries().try_for_each(|entry| listed.push(entry))?;
-            export
-                .write_pulled(
-                    table,
-                    &ReadVersion::of(table),
-                    Some(&listed),
-                    options,
-                    progress,
-                )
-                .map(|exported| Exported {
-                    not_kept: Vec::new(),
-                    ..exported
-                })
+            let begun = ReadVersion::of(table);
+            let mut exported =
+                export.write_pulled(table, &begun, Some(&listed), options, progress)?;
+            exported.not_kept.clear();
+            Ok(exported)
         })
     }
 
@@ -351,7 +319,7 @@ impl Export {
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
         options.with_state = self.state;
-        options.deadline = self.deadline;
+        options.deadline = self.step_deadline();
         let mut source = PulledRows::new(table, &begun.map.spec, keys, options);
         let key_column = keys.map_or(KeyColumn::None, Spool::key_column);
         let mut exported = self.write(begun, &mut source, key_column, progress)?;
@@ -410,14 +378,9 @@ impl Export {
         let catches_up = self.state && spec.optimizer.catches_up();
         let rule = catches_up.then(|| (CATCH_UP, true.to_string()));
         let rows = source.total_rows();
-        let mut writer = RowWriter::create_noted(
-            &self.file,
-            &columns,
-            rows,
-            (key_column, is_signed),
-            seed,
-            note.into_iter().chain(rule),
-        )?;
+        let keys = (key_column, is_signed);
+        let notes = note.into_iter().chain(rule);
+        let mut writer = RowWriter::create_noted(&self.file, &columns, rows, keys, seed, notes)?;
         bulk::write_file(source, &mut writer, progress)?;
         // A file must hold a single version (I-8).
         begun.check().map_err(ExportError::Changed)?;
@@ -425,11 +388,8 @@ impl Export {
         let not_kept = &mut exported.not_kept;
         if matches!(Format::of(&self.file)?, Format::Npy | Format::Npz) {
             not_kept.extend(definition.beyond_rows());
-            let is_typed = spec
-                .schema
-                .planes
-                .iter()
-                .all(|plane| has_npy_type(plane.dtype));
+            let mut planes = spec.schema.planes.iter();
+            let is_typed = planes.all(|plane| has_npy_type(plane.dtype));
             not_kept.extend((!is_typed).then_some("dtype"));
             not_kept.extend((exported.files.len() > 1).then_some("keys"));
         }
@@ -440,11 +400,5 @@ impl Export {
 }
 
 pub(crate) fn columns_of(spec: &TableSpec) -> Vec<Column> {
-    let column = |plane: &Plane| Column {
-        name: plane.name.clone(),
-        dtype: plane.dtype,
-        width: plane.width,
-        form: Form::Plain,
-    };
-    spec.schema.planes.iter().map(column).collect()
+    spec.schema.planes.iter().map(Column::from).collect()
 }

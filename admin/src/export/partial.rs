@@ -29,10 +29,8 @@ impl<'a> ShardRows<'a> {
         let mut keys = Spool::beside(&export.file, table.spec().key_type);
         let mut lost_rows = 0;
         for &shard in readable {
-            let mut scan = table
-                .scan_shard(shard, export.deadline)
-                .skip_bad_blocks()
-                .keys_only();
+            let scan = table.scan_shard(shard, export.step_deadline());
+            let mut scan = scan.skip_bad_blocks().keys_only();
             for piece in &mut scan {
                 scanned_entries(&piece?, 0).try_for_each(|entry| keys.push(entry))?;
             }
@@ -60,14 +58,15 @@ impl RowSource<ExportError> for ShardRows<'_> {
         let mut keys = self.keys.reader();
         let mut next = keys.advance()?.map(|entry| entry.key);
         for shard in &self.shards {
-            let scan = self.table.scan_shard(*shard, self.export.deadline);
+            let scan = self.table.scan_shard(*shard, self.export.step_deadline());
             for piece in scan.with_state(self.export.state).skip_bad_blocks() {
                 let piece = piece?;
                 if piece.stride_bytes < stride {
                     let why = "--partial with --state needs nodes of a release after 0.2.0".into();
                     return Err(ExportError::Options(why));
                 }
-                // Any other row than the next listed one is of a block that was repaired meanwhile.
+                // A row that is not the next listed one comes from a block that was repaired after
+                // the first scan.
                 let mut listed = Vec::new();
                 for row in scanned_rows(&piece) {
                     if next == Some(row.key) {
@@ -79,7 +78,7 @@ impl RowSource<ExportError> for ShardRows<'_> {
             }
         }
         if next.is_some() {
-            let why = "rows were lost meanwhile: export again";
+            let why = "rows were lost during the export: run it again";
             return Err(ExportError::Changed(why.into()));
         }
         Ok(())

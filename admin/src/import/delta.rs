@@ -1,16 +1,17 @@
 //! Applies a delta: in place to a mutable table, and as a new version to a sealed one.
 //!
-//! The table's own rows say whether it may take a delta. The nodes sum the hashes of all rows. That
-//! digest must be the one of the delta's earlier snapshot, except for keys of the delta that have
-//! their new rows already. So an interrupted import can be repeated, and any other write, a missing
-//! delta or one out of order is noticed before a row is changed. A version whose rows were cast or
-//! quantized has other hashes, so the catalogue records the digest of the rows that it was made of.
+//! The table's own rows determine whether a delta applies to it. The nodes sum the hashes of all
+//! rows. That digest must be the one of the delta's earlier snapshot, except for keys of the delta
+//! that have their new rows already. So an interrupted import can be repeated, and any other write,
+//! a missing delta or one out of order is noticed before a row is changed. A version whose rows
+//! were cast or quantized has other hashes, so the catalogue records the digest of the rows that it
+//! was made of.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{PullOptions, PushMode, Status, Values};
+use mneme_client::{PushMode, Status, Values};
 use mneme_files::delta::{Changes, DeltaNote, note_of};
 use mneme_files::{Column, Spool};
 use mneme_proto::control::{NodeRequest, NodeResponse, TableSummary};
@@ -66,10 +67,8 @@ impl Delta {
             )));
         };
         if let Some(why) = misfit(import, &note, table) {
-            return Err(AdminError::Mismatch(format!(
-                "{file}: table '{}' {why}",
-                spec.full_name()
-            )));
+            let line = format!("{file}: table '{}' {why}", spec.full_name());
+            return Err(AdminError::Mismatch(line));
         }
         note.schema.validate().map_err(Refusal::from)?;
         let parts = spec.state_parts().into_iter().filter(|_| note.with_state);
@@ -82,12 +81,9 @@ impl Delta {
             hashes: Vec::new(),
             deadline: import.version.deadline(),
         };
-        let hash = |at| {
-            delta
-                .row(at)
-                .map_or(0, |row| delta.hash(row.key, row.record))
-        };
-        delta.hashes = (0..delta.changes.deleted.len()).map(hash).collect();
+        let hash = |row: Row<'_>| delta.hash(row.key, row.record);
+        let hashes = (0..delta.changes.deleted.len()).map(|at| delta.row(at).map_or(0, hash));
+        delta.hashes = hashes.collect();
         let since = delta.note.since.digest;
         let until = delta.note.until.digest;
         if since.wrapping_add(sum(&delta.hashes))
@@ -172,9 +168,9 @@ impl Delta {
         match note.and_then(|note| note.source_digest) {
             Some(digest) => Ok((map.generation, digest)),
             None => Err(AdminError::Mismatch(format!(
-                "{}: table '{}' has rows of {}, the delta of {}, and its version does not record \
-                 which such rows it was made of: restore '{}' with {}, which records that once the \
-                 cluster has version 4",
+                "{}: table '{}' has rows of {}, the delta of {}, and the table's version has no \
+                 digest of its rows before their conversion: restore '{}' with {}, which records \
+                 one from cluster version 4 on",
                 import.file.display(),
                 map.spec.full_name(),
                 elements(&map.spec.schema),
@@ -197,11 +193,9 @@ impl Delta {
             },
         };
         let requests = Vec::from_iter(nodes.iter().map(|node| (node, request(node.shards()))));
+        let answers = client.ask_nodes(&requests, self.deadline)?;
         let mut digest = 0_u64;
-        for (node, answer) in nodes
-            .iter()
-            .zip(client.ask_nodes(&requests, self.deadline)?)
-        {
+        for (node, answer) in nodes.iter().zip(answers) {
             let Ok(NodeResponse::Snapshot(SnapshotResponse::Digest(part))) = answer else {
                 let fault = answer.err().map(|fault| fault.to_string());
                 let why = format!("node '{}': {}", node.name(), fault.unwrap_or_default());
@@ -214,11 +208,7 @@ impl Delta {
 
     /// The hash of the row that the table has for each key of the delta; 0 where it has none.
     fn current_hashes(&self, table: &Table) -> Result<Vec<u64>, AdminError> {
-        let options = PullOptions {
-            with_state: self.note.with_state,
-            deadline: Some(self.deadline),
-            ..PullOptions::default()
-        };
+        let options = bulk::pull_options(self.note.with_state, Some(self.deadline));
         let keys = &self.changes.keys;
         let dense = table.spec().dense_layout();
         let mut hashes = vec![0; self.hashes.len()];
@@ -263,20 +253,14 @@ impl Delta {
     }
 
     fn not_at_start(&self, import: &Import, table: &Table) -> AdminError {
-        Refusal::table_state(
-            import.name.clone(),
-            format!(
-                "not at snapshot '{}', where this delta starts",
-                self.note.since.snapshot
-            ),
-            format!(
-                "import the deltas in order; if something else has written to it, restore '{}' \
-                 with {}",
-                self.note.until.snapshot,
-                self.restore_options(table)
-            ),
-        )
-        .into()
+        let since = &self.note.since.snapshot;
+        let state = format!("not at snapshot '{since}', where this delta starts");
+        let remedy = format!(
+            "import the deltas in order; if something else has written to it, restore '{}' with {}",
+            self.note.until.snapshot,
+            self.restore_options(table)
+        );
+        Refusal::table_state(&import.name, state, remedy).into()
     }
 
     fn apply_in_place(
@@ -304,13 +288,8 @@ impl Delta {
             for batch in self.batches() {
                 let deleted = keys.select(batch.filter(|at| self.changes.deleted[*at]));
                 if !deleted.numbers.is_empty() {
-                    keyed::push(
-                        table,
-                        PushMode::Delete,
-                        &deleted,
-                        Values::None,
-                        settings(false),
-                    )?;
+                    let settings = settings(false);
+                    keyed::push(table, PushMode::Delete, &deleted, Values::None, settings)?;
                 }
             }
             let mut sink = bulk::assign_to(table, settings(self.note.with_state));
@@ -334,6 +313,7 @@ impl Delta {
         };
         // The deleted rows of a dense table are those beyond its new end.
         let is_deleted = |at: &usize| self.changes.deleted[*at] && dense_rows.is_none();
+        let deleted = (0..self.hashes.len()).filter(is_deleted);
         let schema = &table.spec().schema;
         let converter = Converter::between(&self.note.schema, schema, import.file.display())
             .filter(|_| elements(&self.note.schema) != elements(schema));
@@ -342,10 +322,7 @@ impl Delta {
         let changes = version::Changes {
             base: began.version,
             rows: ConvertedRows::new(&mut assigned, converter),
-            deleted: &self
-                .changes
-                .keys
-                .select((0..self.hashes.len()).filter(is_deleted)),
+            deleted: &self.changes.keys.select(deleted),
             dense_rows,
             deadline: self.deadline,
         };
@@ -391,18 +368,14 @@ fn misfit(import: &Import, note: &DeltaNote, table: &TableSummary) -> Option<Str
         && is_float(&note.schema)
         && is_float(&spec.schema)
         && note.schema.dim() == spec.schema.dim();
-    let why = if elements(&note.schema) != elements(&spec.schema) && !is_convertible {
-        let own = elements(&spec.schema);
-        return Some(format!(
-            "has rows of {own}, the delta of {}",
-            elements(&note.schema)
-        ));
-    } else if import
-        .version
-        .quantize
-        .is_some_and(|to| spec.schema.quantization() != Some(to))
-    {
-        "has no such quantization, and a delta takes that of its table: leave --quantize out"
+    let own = elements(&spec.schema);
+    let given = elements(&note.schema);
+    let quantize = import.version.quantize;
+    let why = if given != own && !is_convertible {
+        &format!("has rows of {own}, the delta of {given}")
+    } else if quantize.is_some() && quantize != spec.schema.quantization() {
+        "does not have this quantization, and a delta is quantized like its table: leave \
+         --quantize out"
     } else if note.key_type != spec.key_type || is_hashed(note.kind) != is_hashed(spec.kind) {
         "has another kind of keys than the delta"
     } else if matches!(note.kind, TableKind::Dense { rows } if rows > DENSE_ROWS_MAX) {
@@ -415,7 +388,7 @@ fn misfit(import: &Import, note: &DeltaNote, table: &TableSummary) -> Option<Str
         "has step=catch_up, and the delta has the state of step=row: restore its later snapshot \
          with --replace"
     } else if import.state && !note.with_state {
-        "would get no optimizer state: export the delta with --state, or leave that out here"
+        "would get no optimizer state: export the delta with --state, or import it without --state"
     } else if import.seal && !is_sealed {
         "is mutable, so the delta is applied in place: leave --seal out"
     } else {

@@ -12,11 +12,11 @@ mod source;
 mod target;
 
 use std::ops::ControlFlow;
+use std::panic::resume_unwind;
 use std::sync::mpsc::{self, RecvTimeoutError};
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, TableOptions};
-use mneme_files::{is_padded, padded_warning};
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 use mneme_proto::schema::RowSchema;
@@ -28,6 +28,7 @@ pub use target::find;
 
 use crate::bulk::{Batch, ConvertedRows, Converter, ForeignSteps, RowSource};
 use crate::incomplete::shrink_warning;
+use crate::keyed::padded_ids_warning;
 use crate::limits::INTERRUPT_POLL_INTERVAL;
 use crate::progress::{self, OnProgress};
 use crate::s3::LocalCopy;
@@ -138,9 +139,7 @@ impl Import {
             while ended.recv_timeout(INTERRUPT_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 progress::report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
             }
-            reader
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            reader.join().unwrap_or_else(|panic| resume_unwind(panic))
         })
     }
 
@@ -169,18 +168,16 @@ impl Import {
                     deleted.map_err(|why| AdminError::Mismatch(format!("--delete-keys: {why}")))?;
             }
             let options = map.options;
-            records_padding = self.redis.is_padded && !options.padded && !self.dry_run;
-            import.redis.is_padded |= options.padded && self.redis_url().is_some();
+            records_padding = self.redis.padded && !options.padded && !self.dry_run;
+            import.redis.padded |= options.padded && self.redis_url().is_some();
             existing = Some(Existing {
                 listed,
                 table,
                 options,
             });
         }
-        let lacks_base = self.merge
-            && existing
-                .as_ref()
-                .is_none_or(|own| own.listed.generation.0 == 0);
+        let has_version = |own: &Existing| own.listed.generation.0 != 0;
+        let lacks_base = self.merge && !existing.as_ref().is_some_and(has_version);
         if lacks_base {
             // The first version has nothing to merge into, unless another comes first.
             import.merge = false;
@@ -205,9 +202,8 @@ impl Import {
             }
         }
         let mut skipped = redis::Skipped::default();
-        let spec = existing
-            .as_ref()
-            .map(|table| self.source_spec(&table.listed.spec));
+        let source_spec = |table: &Existing| self.source_spec(&table.listed.spec);
+        let spec = existing.as_ref().map(source_spec);
         if let Some((copy, keys)) = self.copy_from_redis(spec.as_ref())? {
             self.file = copy.path.clone();
             self.dtype = None;
@@ -240,20 +236,14 @@ impl CheckedImport<'_> {
         let read = self.read;
         let import = &read.import;
         let client = self.client;
-        let began = read
-            .existing
-            .as_ref()
-            .map(Existing::began)
-            .unwrap_or_default();
+        let existing = read.existing.as_ref();
+        let began = existing.map(Existing::began).unwrap_or_default();
         // The loader of versions has its own checks.
-        let assigned = (read.existing.as_ref())
-            .filter(|_| !import.seal && !import.dry_run && began.version.0 == 0);
+        let assigned = existing.filter(|_| !import.seal && !import.dry_run && began.version.0 == 0);
         let known = Vec::from_iter(assigned.map(|own| began.erasure(own.listed.table)));
         version::check_erasures(client, &known)?;
         let stored = match read.contents {
-            Contents::Rows(source) => {
-                import.store_rows(client, read.existing.as_ref(), *source, progress)
-            }
+            Contents::Rows(source) => import.store_rows(client, existing, *source, progress),
             Contents::Delta(delta) => delta.apply(import, client, began, progress),
         };
         let mut report = stored.map_err(|error| explain(&read.copies, error))?;
@@ -265,13 +255,12 @@ impl CheckedImport<'_> {
                 import.name
             ));
         }
-        let deleted = import.delete_keys.strings.iter().flatten();
-        let padded = deleted.filter(|id| is_padded(id)).count();
-        report.warnings.extend(padded_warning(padded as u64));
-        report.warnings.extend(
-            self.lacks_base
-                .then(|| version::no_base_warning(&import.name)),
-        );
+        report
+            .warnings
+            .extend(padded_ids_warning(&import.delete_keys));
+        if self.lacks_base {
+            report.warnings.push(version::no_base_warning(&import.name));
+        }
         if self.records_padding {
             let padded = [(TableOptions::PADDED.into(), true.to_string())];
             let failed = client.set_table(&import.name, &padded).err();
@@ -310,8 +299,8 @@ impl Import {
         if let Some(definition) = source.definition.as_ref().filter(|_| existing.is_none()) {
             let (mut spec, mut options) = target::new_table(self, client, &source);
             if !definition.apply(&mut spec, &mut options) {
-                let line =
-                    "the file describes a table that its rows do not fit, so that is ignored";
+                let line = "the table definition in the file's metadata does not fit its rows and \
+                            was ignored";
                 report.warnings.push(line.into());
             }
         }
@@ -362,16 +351,12 @@ impl Import {
             }
             None if self.dry_run => {
                 let mut checked = version.check(rows.rows(), None)?;
-                let stride = schema.row_bytes() as usize;
-                checked.warnings.extend(count_non_finite(
-                    &mut rows,
-                    (&schema, stride),
-                    |_| Ok(()),
-                    progress,
-                )?);
+                let shape = (&schema, schema.row_bytes() as usize);
+                let non_finite = count_non_finite(&mut rows, shape, |_| Ok(()), progress)?;
+                let sealing = existing.and_then(|own| sealing_warning(&own.listed));
                 checked
                     .warnings
-                    .extend(existing.and_then(|own| sealing_warning(&own.listed)));
+                    .extend(non_finite.into_iter().chain(sealing));
                 checked.quantized = rows.converter.as_ref().and_then(Converter::report);
                 checked.replaced_rows = None;
                 checked.replaced_incomplete = false;
@@ -406,9 +391,8 @@ impl Import {
         let foreign = foreign.and_then(|found| ForeignSteps::of(&found.spec, catches_up));
         (report.warnings).extend(foreign.as_ref().map(|steps| steps.warning.clone()));
         if self.dry_run {
-            report
-                .warnings
-                .extend(count_non_finite(&mut source, shape, |_| Ok(()), progress)?);
+            let non_finite = count_non_finite(&mut source, shape, |_| Ok(()), progress)?;
+            report.warnings.extend(non_finite);
             return Ok(());
         }
         if let Some(found) = listed {
@@ -419,7 +403,8 @@ impl Import {
         let stored = target::fits_nodes(self, client, &source, &table)
             .map_err(|error| error.about(self.file.display()))
             .and_then(|()| {
-                // After an interrupt, the rows of the next run would not be the table's first.
+                // Record this first: after an interrupt, the next run would find a table that
+                // already has rows.
                 report.warnings.extend(meaning.record(client, &table));
                 if let Some(seed) = source.file.selection().row_seed.filter(|_| self.state) {
                     let warning = target::adopt_seed(client, &table, seed)?;
@@ -449,16 +434,14 @@ impl Import {
         } else if stored.is_err() && self.create {
             bulk::drop_if_unpublished(client, &self.name, &table);
         }
-        report.warnings.extend(stored.map_err(|error| {
-            if self.replace {
-                error.about(format!(
-                    "table '{}' was emptied and is incomplete, import again",
-                    in_full(client, &self.name)
-                ))
-            } else {
-                error
+        match stored {
+            Err(error) if self.replace => {
+                let name = in_full(client, &self.name);
+                let outcome = format!("table '{name}' was emptied and is incomplete, import again");
+                return Err(error.about(outcome));
             }
-        })?);
+            stored => report.warnings.extend(stored?),
+        }
         report.warnings.extend(removals.warnings(&table));
         Ok(())
     }

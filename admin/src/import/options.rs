@@ -14,7 +14,7 @@ use crate::setters::setters;
 use crate::version::{VersionOptions, version_setters};
 
 /// An import of a file or folder into a table. Its options are those of `mneme import`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct Import {
     pub(crate) name: String,
@@ -51,28 +51,7 @@ impl Import {
         Self {
             name: name.into(),
             file: file.into(),
-            tensor: None,
-            keys: None,
-            no_keys: false,
-            dtype: None,
-            key_type: None,
-            state: false,
-            create: false,
-            seal: false,
-            tier: None,
-            replicas: None,
-            min_replicas: None,
-            nodes: None,
-            on_duplicate: OnDuplicate::Refuse,
-            values: Vec::new(),
-            skip_bad_rows: false,
-            replace: false,
-            dry_run: false,
-            delta: false,
-            redis: RedisOptions::default(),
-            merge: false,
-            delete_keys: RowKeys::default(),
-            version: VersionOptions::default(),
+            ..Self::default()
         }
     }
 
@@ -119,33 +98,20 @@ impl Import {
         /// mutable table, and as a new version to a sealed one. The table must hold the rows of the
         /// delta's earlier snapshot.
         pub fn delta(bool);
+        /// The pattern of the keys to import from Redis, such as `item:*`. The prefix before the
+        /// first wildcard is stripped from each Redis key to give the row's key. A value is one
+        /// row.
+        pub fn matching(impl Into<Option<String>>) in redis;
+        /// The prefix to strip from each Redis key, instead of the pattern's literal start.
+        pub fn prefix(impl Into<Option<String>>) in redis;
+        /// Stores each Redis value with a length prefix, as the gateway does in a padded table.
+        pub fn padded(bool) in redis;
     }
 
     /// The columns of the values, in order. `emb_*` stands for all that start with `emb_`.
     pub fn values(self, columns: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        Self {
-            values: columns.into_iter().map(Into::into).collect(),
-            ..self
-        }
-    }
-
-    /// The pattern of the keys to import from Redis, such as `item:*`. The prefix before the first
-    /// wildcard is stripped from each Redis key to give the row's key. A value is one row.
-    pub fn matching(mut self, pattern: impl Into<Option<String>>) -> Self {
-        self.redis.pattern = pattern.into();
-        self
-    }
-
-    /// The prefix to strip from each Redis key, instead of the pattern's literal start.
-    pub fn prefix(mut self, prefix: impl Into<Option<String>>) -> Self {
-        self.redis.prefix = prefix.into();
-        self
-    }
-
-    /// Stores each Redis value with a length prefix, as the gateway does in a padded table.
-    pub fn padded(mut self, padded: bool) -> Self {
-        self.redis.is_padded = padded;
-        self
+        let values = columns.into_iter().map(Into::into).collect();
+        Self { values, ..self }
     }
 
     version_setters!(version);
@@ -191,89 +157,50 @@ impl Import {
 
     /// Refuses mutually exclusive options, and options given without an option that they require.
     pub(super) fn validate(&self) -> Result<(), AdminError> {
-        let conflicts = [
-            (
-                self.delta && self.shapes_rows(),
-                "a delta is applied as it is, to a table that exists: leave out --create, \
-                 --replace, and the options that choose or convert rows",
-            ),
-            (
-                self.tensor.is_some() && !self.values.is_empty(),
-                "--tensor and --values: only one can be given",
-            ),
-            (
-                self.version.quantize.is_some() && !self.seal && !self.delta,
-                "--quantize needs --seal: a quantized table has only sealed versions",
-            ),
-            (
-                self.replace && self.seal,
-                "--seal replaces all rows already: leave --replace out",
-            ),
-            (
-                self.replace && self.create,
-                "--replace is for a table that exists: leave it or --create out",
-            ),
-            (
-                self.state && self.seal,
-                "a sealed table keeps no optimizer state: leave --state out to serve the rows, or \
-                 import into a mutable table without --seal to go on training",
-            ),
-            (
-                self.no_keys && self.keys.is_some(),
-                "--keys and --no-keys: only one can be given",
-            ),
-            (
-                self.version.no_publish && !self.seal,
-                "--no-publish: only versions are published, give --seal",
-            ),
-            (
-                self.version.replace_previous && !self.seal,
-                "--replace-previous needs --seal",
-            ),
-            (
-                self.version.min_rows > 0 && !self.seal,
-                "--min-rows needs --seal",
-            ),
-            (
-                self.version.if_version.is_some() && !self.seal,
-                "--if-version needs --seal",
-            ),
-            (
-                self.merge && !self.seal,
-                "--merge needs --seal: without both, the rows are assigned to a mutable table",
-            ),
-            (
-                self.merge && self.delta,
-                "a delta is merged anyway: leave --merge out",
-            ),
-            (
-                !self.delete_keys.numbers.is_empty() && !self.merge,
-                "--delete-keys needs --merge",
-            ),
-            (
-                self.version.shards.is_some() && !self.create,
-                "--shards needs --create",
-            ),
-            (
-                self.tier.is_some() && !self.create && (self.delta || !self.seal),
-                "--tier needs --create",
-            ),
-            (
-                self.tier == Some(TierChoice::Disk) && !self.seal,
-                "--tier disk is for sealed rows: give --seal",
-            ),
-            (
-                self.replicas.or(self.min_replicas).is_some() && !self.create,
-                "--replicas and --min-replicas need --create",
-            ),
-            (
-                self.nodes.is_some() && !self.create,
-                "--nodes needs --create",
-            ),
-        ];
-        match conflicts.into_iter().find(|(found, _)| *found) {
-            Some((_, why)) => Err(AdminError::Options(why.into())),
-            None => Ok(()),
-        }
+        let version = &self.version;
+        let why = if self.delta && self.shapes_rows() {
+            "a delta is applied as it is, to a table that exists: leave out --create, --replace, \
+             and the options that choose or convert rows"
+        } else if self.tensor.is_some() && !self.values.is_empty() {
+            "--tensor and --values: only one can be given"
+        } else if version.quantize.is_some() && !self.seal && !self.delta {
+            "--quantize needs --seal: a quantized table has only sealed versions"
+        } else if self.replace && self.seal {
+            "--seal replaces all rows already: leave --replace out"
+        } else if self.replace && self.create {
+            "--replace is for a table that exists: leave it or --create out"
+        } else if self.state && self.seal {
+            "a sealed table keeps no optimizer state: leave --state out to serve the rows, or \
+             import into a mutable table without --seal to go on training"
+        } else if self.no_keys && self.keys.is_some() {
+            "--keys and --no-keys: only one can be given"
+        } else if version.no_publish && !self.seal {
+            "--no-publish: only versions are published, give --seal"
+        } else if version.replace_previous && !self.seal {
+            "--replace-previous needs --seal"
+        } else if version.min_rows > 0 && !self.seal {
+            "--min-rows needs --seal"
+        } else if version.if_version.is_some() && !self.seal {
+            "--if-version needs --seal"
+        } else if self.merge && !self.seal {
+            "--merge needs --seal: without both, the rows are assigned to a mutable table"
+        } else if self.merge && self.delta {
+            "a delta is merged anyway: leave --merge out"
+        } else if !self.delete_keys.numbers.is_empty() && !self.merge {
+            "--delete-keys needs --merge"
+        } else if version.shards.is_some() && !self.create {
+            "--shards needs --create"
+        } else if self.tier.is_some() && !self.create && (self.delta || !self.seal) {
+            "--tier needs --create"
+        } else if self.tier == Some(TierChoice::Disk) && !self.seal {
+            "--tier disk is for sealed rows: give --seal"
+        } else if self.replicas.or(self.min_replicas).is_some() && !self.create {
+            "--replicas and --min-replicas need --create"
+        } else if self.nodes.is_some() && !self.create {
+            "--nodes needs --create"
+        } else {
+            return Ok(());
+        };
+        Err(AdminError::Options(why.into()))
     }
 }

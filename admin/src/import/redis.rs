@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use mneme_files::{Column, Entry, FileError, Form, Order, RowWriter, Sorter, Spool};
+use mneme_files::{Column, Entry, FileError, Order, RowWriter, Sorter, Spool};
 use mneme_proto::limits::ID_BYTES_MAX;
-use mneme_proto::schema::{Dtype, KeyType, TableSpec};
+use mneme_proto::schema::{Dtype, KeyType, RowSchema, TableSpec};
 use mneme_proto::table_options::TableOptions;
 use redis::{Connection, ConnectionInfo, IntoConnectionInfo, RedisError, RedisResult, cmd};
 
@@ -28,9 +28,9 @@ const LENGTH_BYTES: usize = size_of::<u32>();
 /// Which keys are imported from Redis, and as which rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct RedisOptions {
-    pub(super) pattern: Option<String>,
+    pub(super) matching: Option<String>,
     pub(super) prefix: Option<String>,
-    pub(super) is_padded: bool,
+    pub(super) padded: bool,
 }
 
 /// The keys that were not copied.
@@ -70,6 +70,7 @@ impl Import {
     /// Refuses the options that are for files only, or for Redis only.
     pub(super) fn validate_redis(&self) -> Result<(), AdminError> {
         let chooses = self.tensor.is_some() || self.keys.is_some() || !self.values.is_empty();
+        let converts = self.dtype.or(self.version.cast).is_some();
         let line = match self.redis_url() {
             None if self.redis != RedisOptions::default() => {
                 "--match, --prefix and --padded are for a redis:// URL"
@@ -77,10 +78,7 @@ impl Import {
             Some(_) if chooses || self.no_keys || self.state || self.delta => {
                 "Redis has only keys and values: leave out the options that choose columns"
             }
-            Some(_)
-                if self.redis.is_padded
-                    && (self.create || self.dtype.or(self.version.cast).is_some()) =>
-            {
+            Some(_) if self.redis.padded && (self.create || converts) => {
                 "--padded needs a table of u8 that exists, because that sets the longest value: \
                  create it first, and leave out --create, --dtype and --cast"
             }
@@ -92,8 +90,11 @@ impl Import {
     /// The pattern of the keys, and what is cut off their start.
     fn pattern_and_prefix(&self) -> Result<(&str, &str), AdminError> {
         let refuse = |line: String| Err(AdminError::Options(line));
-        let Some(pattern) = self.redis.pattern.as_deref() else {
-            return refuse("which keys? give --match 'item:*', or --match '*' for all".into());
+        let Some(pattern) = self.redis.matching.as_deref() else {
+            return refuse(
+                "a Redis import needs a key pattern: give --match 'item:*', or --match '*' for all"
+                    .into(),
+            );
         };
         let literal = &pattern[..pattern.find(['*', '?', '[', '\\']).unwrap_or(pattern.len())];
         match self.redis.prefix.as_deref() {
@@ -121,7 +122,7 @@ impl Import {
         let (pattern, prefix) = self.pattern_and_prefix()?;
         let info = connection_info(url)?;
         let server = format!("redis://{}", info.addr());
-        if let Some(spec) = spec.filter(|_| self.redis.is_padded) {
+        if let Some(spec) = spec.filter(|_| self.redis.padded) {
             let checked = TableOptions::check_paddable(spec);
             checked.map_err(|error| AdminError::Options(format!("--{error}")))?;
         }
@@ -139,8 +140,8 @@ impl Import {
             has_integers: true,
             skipped: Skipped::default(),
         };
-        let connection = connect(info, Some(self.version.deadline()))
-            .map_err(|error| download.failed(&error))?;
+        let connection =
+            connect(info, self.version.deadline()).map_err(|error| download.failed(&error))?;
         download.read_all(connection, pattern)?;
         let skipped = download.finish(&copy.path, spec, pattern)?;
         Ok(Some((copy, skipped)))
@@ -149,28 +150,23 @@ impl Import {
 
 fn connection_info(url: &str) -> Result<ConnectionInfo, AdminError> {
     // The URL may hold a password, so no error repeats it.
-    let info = url.into_connection_info().map_err(|_| {
-        AdminError::Options(
-            "after redis:// the URL needs [USER:PASSWORD@]HOST[:PORT][/DATABASE]".into(),
-        )
-    })?;
+    let usage = "after redis:// the URL needs [USER:PASSWORD@]HOST[:PORT][/DATABASE]";
+    let info = url.into_connection_info();
+    let info = info.map_err(|_| AdminError::Options(usage.into()))?;
     let settings = info.redis_settings().clone();
-    Ok(
-        match std::env::var(PASSWORD_VARIABLE)
-            .ok()
-            .filter(|_| settings.password().is_none())
-        {
-            Some(password) => info.set_redis_settings(settings.set_password(password)),
-            None => info,
-        },
-    )
+    Ok(match std::env::var(PASSWORD_VARIABLE) {
+        Ok(password) if settings.password().is_none() => {
+            info.set_redis_settings(settings.set_password(password))
+        }
+        _ => info,
+    })
 }
 
-fn connect(info: ConnectionInfo, deadline: Option<Duration>) -> Result<Connection, RedisError> {
-    let within = deadline.map_or(REDIS_CONNECT_WITHIN, |own| own.min(REDIS_CONNECT_WITHIN));
+fn connect(info: ConnectionInfo, deadline: Duration) -> Result<Connection, RedisError> {
+    let within = deadline.min(REDIS_CONNECT_WITHIN);
     let connection = redis::Client::open(info)?.get_connection_with_timeout(within)?;
-    connection.set_read_timeout(deadline)?;
-    connection.set_write_timeout(deadline)?;
+    connection.set_read_timeout(Some(deadline))?;
+    connection.set_write_timeout(Some(deadline))?;
     Ok(connection)
 }
 
@@ -182,7 +178,7 @@ impl Download<'_> {
             _ => String::new(),
         };
         let source = std::io::Error::other(if error.is_timeout() {
-            "it did not answer in time: check that it runs, or raise --deadline".into()
+            "the server did not answer in time: check that it runs, or raise --deadline".into()
         } else {
             format!("{error}{advice}")
         });
@@ -193,14 +189,12 @@ impl Download<'_> {
         let mut cursor = 0_u64;
         loop {
             let mut scan = cmd("SCAN");
-            scan.arg(cursor)
-                .arg("MATCH")
-                .arg(pattern)
+            scan.arg(cursor).arg("MATCH").arg(pattern);
+            let answer = scan
                 .arg("COUNT")
-                .arg(REDIS_KEYS_AT_ONCE);
-            let (next, keys): (u64, _) = scan
-                .query(&mut connection)
-                .map_err(|error| self.failed(&error))?;
+                .arg(REDIS_KEYS_AT_ONCE)
+                .query(&mut connection);
+            let (next, keys): (u64, _) = answer.map_err(|error| self.failed(&error))?;
             if std::mem::replace(&mut cursor, next) == next && next != 0 {
                 let line = format!("{}: SCAN stays at cursor {next}: is it Redis?", self.server);
                 return Err(AdminError::Mismatch(line));
@@ -241,10 +235,8 @@ impl Download<'_> {
     fn reject(&mut self, key: &[u8], why: &str) -> Result<(), AdminError> {
         let line = format!("key '{:.100}' {why}", String::from_utf8_lossy(key));
         if !self.import.skip_bad_rows {
-            let line = format!(
-                "{}: {line}; --skip-bad-rows leaves such keys out",
-                self.server
-            );
+            let server = &self.server;
+            let line = format!("{server}: {line}; --skip-bad-rows leaves such keys out");
             return Err(AdminError::Mismatch(line));
         }
         self.skipped.bad += 1;
@@ -272,10 +264,8 @@ impl Download<'_> {
         for (key, length) in keys.into_iter().zip(lengths) {
             match length {
                 Ok(found) if found > REDIS_VALUE_BYTES_MAX => {
-                    self.reject(
-                        &key,
-                        &format!("has a value of {found} B, which no row can hold"),
-                    )?;
+                    let why = format!("has a value of {found} B, which no row can hold");
+                    self.reject(&key, &why)?;
                 }
                 _ => kept.push(key),
             }
@@ -301,27 +291,23 @@ impl Download<'_> {
         let element = self.import.dtype.map_or(1, Dtype::bytes) as usize;
         if self.row_bytes.is_none() && (found == 0 || !found.is_multiple_of(element)) {
             return Err(format!(
-                "has a value of {found} B, which is no row of that type"
+                "has a value of {found} B, which is empty or not a whole number of elements"
             ));
         }
-        match (
-            *self.row_bytes.get_or_insert(found),
-            self.import.redis.is_padded,
-        ) {
-            (bytes, false) if found == bytes => Ok(value),
-            (bytes, false) => Err(format!(
-                "has a value of {found} B, and a row has {bytes} B (--padded takes shorter ones)"
-            )),
-            (bytes, true) if found + LENGTH_BYTES <= bytes => {
-                value.splice(..0, (found as u32).to_le_bytes());
-                value.resize(bytes, 0);
-                Ok(value)
+        let bytes = *self.row_bytes.get_or_insert(found);
+        if self.import.redis.padded {
+            if found + LENGTH_BYTES > bytes {
+                let most = bytes - LENGTH_BYTES;
+                return Err(format!("has a value of {found} B, and {most} B fit"));
             }
-            (bytes, true) => Err(format!(
-                "has a value of {found} B, and {} B fit",
-                bytes - LENGTH_BYTES
-            )),
+            value.splice(..0, (found as u32).to_le_bytes());
+            value.resize(bytes, 0);
+        } else if found != bytes {
+            return Err(format!(
+                "has a value of {found} B, and a row has {bytes} B (--padded takes shorter ones)"
+            ));
         }
+        Ok(value)
     }
 
     fn finish(
@@ -342,14 +328,8 @@ impl Download<'_> {
             (Some(spec), None) => columns_of(spec),
             (_, dtype) => {
                 let dtype = dtype.unwrap_or(Dtype::U8);
-                let name = "values".into();
-                let width = row_bytes as u32 / dtype.bytes();
-                vec![Column {
-                    name,
-                    dtype,
-                    width,
-                    form: Form::Plain,
-                }]
+                let schema = RowSchema::single(dtype, row_bytes as u32 / dtype.bytes());
+                schema.planes.iter().map(Column::from).collect()
             }
         };
         let mut rows = self.rows.last_of_each()?;

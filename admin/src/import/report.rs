@@ -135,21 +135,15 @@ fn as_numbers<S: Serializer>(values: &[f32], to: S) -> Result<S::Ok, S::Error> {
         Finite(f32),
         Word(&'static str),
     }
-    to.collect_seq(
-        values
-            .iter()
-            .map(|value| special(*value).map_or(Value::Finite(*value), Value::Word)),
-    )
+    let shown = |value: &f32| special(*value).map_or(Value::Finite(*value), Value::Word);
+    to.collect_seq(values.iter().map(shown))
 }
 
 /// Reads the first rows that would be stored.
 pub(super) fn preview(source: &mut FileRows) -> Result<Vec<PreviewRow>, AdminError> {
     let count = source.rows().min(PREVIEW_ROWS) as usize;
-    let keys = source
-        .keys
-        .as_ref()
-        .map(|keys| keys.reader().take(count))
-        .transpose()?;
+    let keys = source.keys.as_ref().map(|keys| keys.reader().take(count));
+    let keys = keys.transpose()?;
     let mut keeps = source.dropped.keeps();
     let mut rows = Vec::new();
     let mut bytes = vec![0; source.file.row_bytes()];
@@ -242,18 +236,15 @@ impl Imported {
         } else {
             source.file.row_bytes() as u64
         };
-        let selection = source.file.selection().clone();
+        let mut selection = source.file.selection().clone();
+        selection.files.extend(source.key_file.clone());
         Self {
             key_column: source.file.key_column().map(str::to_owned),
             left_out: selection.left_out,
             value_columns: selection.value_columns,
             dim: schema.dim().into(),
             elements: elements(schema),
-            files: selection
-                .files
-                .into_iter()
-                .chain(source.key_file.clone())
-                .collect(),
+            files: selection.files,
             left_out_files: selection.left_out_files,
             skipped_rows: selection.skipped_rows.len() as u64,
             first_skipped: selection.first_skipped,
@@ -322,27 +313,23 @@ impl Imported {
         lines.extend(self.merged.map(|merged| merged.to_string()));
         lines.extend(self.quantized.map(|errors| errors.to_string()));
         if self.replicas > 1 {
-            let all = bytes(self.bytes.saturating_mul(self.replicas.into()));
-            lines.push(format!(
-                "{} copies of each row, {all} in all",
-                self.replicas
-            ));
+            let copies = self.replicas;
+            let all = bytes(self.bytes.saturating_mul(copies.into()));
+            lines.push(format!("{copies} copies of each row, {all} in all"));
         }
         if let Some(why) = &self.first_skipped {
-            lines.push(format!(
-                "skipped {}, the first: {why}",
-                of(self.skipped_rows, "bad row")
-            ));
+            let rows = of(self.skipped_rows, "bad row");
+            lines.push(format!("skipped {rows}, the first: {why}"));
         }
         if self.duplicate_rows > 0 {
-            lines.push(format!(
-                "left out {} of duplicate keys",
-                of(self.duplicate_rows, "row")
-            ));
+            let rows = of(self.duplicate_rows, "row");
+            lines.push(format!("left out {rows} of duplicate keys"));
         }
         if !self.left_out_files.is_empty() {
             let files = listed_paths(&self.left_out_files);
-            lines.push(format!("left out, no parquet parts: {files}"));
+            lines.push(format!(
+                "left out files that are not parquet parts: {files}"
+            ));
         }
         if let Some(seed) = &self.row_seed {
             lines.push(format!(
@@ -362,11 +349,8 @@ impl Imported {
             0 => self.state.to_owned(),
             generation => format!("{} as generation {generation}", self.state),
         };
-        format!(
-            "table '{}': {rows}, {size}, {how}{}",
-            self.listed_name,
-            self.keys_text()
-        )
+        let keys = self.keys_text();
+        format!("table '{}': {rows}, {size}, {how}{keys}", self.listed_name)
     }
 
     fn values_text(&self) -> String {
@@ -405,11 +389,8 @@ impl Imported {
             ("files", listed_paths(&self.files)),
         ]);
         let rows = self.first_rows.iter().map(|row| {
-            let shown = row
-                .values
-                .iter()
-                .take(PREVIEW_VALUES)
-                .map(|value| number(*value));
+            let first = row.values.iter().take(PREVIEW_VALUES);
+            let shown = first.map(|value| number(*value));
             let more = (row.values.len() > PREVIEW_VALUES).then(|| "...".to_owned());
             [row.key.clone(), Vec::from_iter(shown.chain(more)).join(" ")]
         });

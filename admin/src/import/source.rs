@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use mneme_client::TableReport;
 use mneme_files::{
     self as files, Column, Dropped, FileError, KeyColumn, KeysError, KeysFrom, ReadOptions,
     RowFile, RowKeys, Spool, Wanted, find_duplicates,
@@ -19,11 +20,9 @@ use crate::{AdminError, Definition, Meaning, Refused};
 /// The column that pandas makes of an index without a name.
 const PANDAS_INDEX: &str = "__index_level_0__";
 
-/// Returns the [`AdminError`] variant of this name with a formatted message.
-macro_rules! refuse {
-    ($variant:ident, $($message:tt)+) => {
-        return Err(AdminError::$variant(format!($($message)+)))
-    };
+/// The error for a file whose rows or keys do not fit the table.
+fn mismatch<T>(line: String) -> Result<T, AdminError> {
+    Err(AdminError::Mismatch(line))
 }
 
 /// The rows of a file with their keys, ready to be sent.
@@ -87,11 +86,11 @@ impl FileRows {
         source.schema = import.version.schema_of(&source.file_schema(), &origin)?;
         match keys {
             Some(keys) => source.set_keys(import, keys, key_type)?,
-            None if key_type == Some(KeyType::String) => refuse!(
-                Mismatch,
-                "{} has no string ids: name their column or file by --keys",
-                source.key_origin(import)
-            ),
+            None if key_type == Some(KeyType::String) => {
+                let origin = source.key_origin(import);
+                let remedy = "name their column or file by --keys";
+                return mismatch(format!("{origin} has no string ids: {remedy}"));
+            }
             None => source.keep_positions(import, spec)?,
         }
         if let Some(spec) = spec {
@@ -100,8 +99,8 @@ impl FileRows {
         Ok(source)
     }
 
-    /// What the table is to record. Negative ids mark only a table's first rows as signed, and
-    /// names are recorded only for rows that are all of the table's.
+    /// The metadata that the table should record. Negative ids mark a table as signed only with its
+    /// first rows, and column names are recorded only if these rows become the whole table.
     pub fn meaning(
         &self,
         import: &Import,
@@ -110,9 +109,9 @@ impl FileRows {
         let dim = self.schema.dim() as usize;
         let defined = self.definition.as_ref().map(|own| &own.meaning);
         let mut meaning = defined.cloned().unwrap_or_default();
-        meaning
-            .columns
-            .truncate(if meaning.columns.len() == dim { dim } else { 0 });
+        if meaning.columns.len() != dim {
+            meaning.columns.clear();
+        }
         let has_names = existing.is_some_and(|own| !own.options.columns.is_empty());
         let names = &self.file.selection().element_names;
         if !names.is_empty() {
@@ -128,11 +127,8 @@ impl FileRows {
         let Some(own) = existing.filter(|_| meaning != Meaning::default()) else {
             return Ok(meaning);
         };
-        let is_first = own.listed.generation.0 == 0
-            && own
-                .table
-                .describe()
-                .is_ok_and(|all| all.rows == 0 && all.uncounted.is_empty());
+        let is_empty = |all: TableReport| all.rows == 0 && all.uncounted.is_empty();
+        let is_first = own.listed.generation.0 == 0 && own.table.describe().is_ok_and(is_empty);
         let replaces_all = import.replace || import.seal && !import.merge;
         meaning.signed_keys &=
             is_first || replaces_all && defined.is_some_and(|own| own.signed_keys);
@@ -147,20 +143,17 @@ impl FileRows {
     fn check_not_bare_codes(&self, import: &Import) -> Result<(), AdminError> {
         let columns = &self.file.selection().value_columns[..];
         let are_codes = matches!(columns, [only] if only.starts_with("codes@int"));
+        let file = import.file.display();
         if self.file_schema().quantization().is_some() && import.create && !import.seal {
-            let file = import.file.display();
-            refuse!(
-                Mismatch,
+            return mismatch(format!(
                 "{file} has quantized rows, which only a sealed table takes: give --seal"
-            );
+            ));
         }
         if are_codes && import.tensor.is_none() && import.values.is_empty() {
-            refuse!(
-                Mismatch,
-                "{} has quantized rows: import it into an existing table of that quantization \
-                 without --quantize, or export the values without --raw",
-                import.file.display()
-            );
+            return mismatch(format!(
+                "{file} has quantized rows: import it into an existing table of that quantization \
+                 without --quantize, or export the values without --raw"
+            ));
         }
         Ok(())
     }
@@ -216,10 +209,9 @@ impl FileRows {
             (KeyColumn::Strings(..=ID_BYTES_MAX), KeyType::String) => return Ok(keys),
             (KeyColumn::Strings(_), KeyType::String) => keys.for_each(|at, entry| {
                 if entry.id.len() > ID_BYTES_MAX {
-                    refuse!(
-                        Mismatch,
+                    return mismatch(format!(
                         "{origin}: the id at position {at} is longer than {ID_BYTES_MAX} B"
-                    );
+                    ));
                 }
                 Ok(())
             })?,
@@ -227,7 +219,7 @@ impl FileRows {
                 self.is_signed |= entry.id.starts_with('-');
                 match RowKeys::integer_of(entry.id) {
                     Ok(key) => Ok(converted.push(key)?),
-                    Err(why) => refuse!(Mismatch, "{origin}: {why}"),
+                    Err(why) => mismatch(format!("{origin}: {why}")),
                 }
             })?,
             (_, KeyType::String) => {
@@ -271,11 +263,10 @@ impl FileRows {
         }
         if import.seal && !import.merge && matches!(kind, Some(TableKind::Dense { .. })) {
             let why = selection.first_skipped.as_deref().unwrap_or_default();
-            refuse!(
-                Mismatch,
+            return mismatch(format!(
                 "{}: a new version of a dense table needs every row, so none can be skipped: {why}",
                 import.file.display()
-            );
+            ));
         }
         self.keys =
             Some(selection.kept_keys(Spool::of(KeyType::U64, 0..self.file.rows() + skipped)?)?);
@@ -334,11 +325,7 @@ impl FileRows {
 
     /// The schema of the rows that are read.
     pub fn file_schema(&self) -> RowSchema {
-        let planes = self
-            .file
-            .columns()
-            .iter()
-            .filter(|column| !column.is_state());
+        let planes = self.file.columns().iter().filter(|own| !own.is_state());
         let count = planes.clone().count();
         let plane = |column: &Column| Plane {
             name: match count {
@@ -356,71 +343,55 @@ impl FileRows {
 
     /// Checks that the file's rows have the table's element types, and keys that the table accepts.
     fn fits(&mut self, import: &Import, spec: &TableSpec) -> Result<(), AdminError> {
+        let file = import.file.display();
+        let name = spec.full_name();
         let found = elements(&self.schema);
         let wanted = elements(&spec.schema);
         if found != wanted {
-            let file = import.file.display();
-            let cast = spec
-                .schema
-                .dtype()
-                .filter(|_| self.schema.dim() == spec.schema.dim());
-            let advice = quantize_remedy(&spec.schema, &self.schema)
-                .map(|remedy| format!(": {remedy}"))
-                .or_else(|| cast.map(|to| format!(": --cast {to} converts them")))
-                .unwrap_or_else(|| match &self.file.selection().value_columns[..] {
-                    [] | [_] => String::new(),
-                    _ => ": --values names the columns of the rows".into(),
-                });
-            refuse!(
-                Mismatch,
-                "{file} has rows of {found}, table '{}' of {wanted}{advice}",
-                spec.full_name()
-            );
+            let is_as_wide = self.schema.dim() == spec.schema.dim();
+            let advice = if let Some(remedy) = quantize_remedy(&spec.schema, &self.schema) {
+                format!(": {remedy}")
+            } else if let Some(to) = spec.schema.dtype().filter(|_| is_as_wide) {
+                format!(": --cast {to} converts them")
+            } else if self.file.selection().value_columns.len() > 1 {
+                ": --values names the columns of the rows".into()
+            } else {
+                String::new()
+            };
+            return mismatch(format!(
+                "{file} has rows of {found}, table '{name}' of {wanted}{advice}"
+            ));
         }
         let given = &self.schema.planes;
         for plane in spec.schema.planes.iter().filter(|_| given.len() > 1) {
-            if let Some(own) = given
-                .iter()
-                .find(|own| own.name == plane.name && own.width != plane.width)
-            {
-                refuse!(
-                    Mismatch,
-                    "{}: '{}' has {} values, and that plane of table '{}' has {}",
-                    import.file.display(),
-                    own.name,
-                    own.width,
-                    spec.full_name(),
-                    plane.width
-                );
+            let differs = |own: &&Plane| own.name == plane.name && own.width != plane.width;
+            if let Some(own) = given.iter().find(differs) {
+                return mismatch(format!(
+                    "{file}: '{}' has {} values, and that plane of table '{name}' has {}",
+                    own.name, own.width, plane.width
+                ));
             }
         }
         if import.replace && self.rows() == 0 {
-            let file = import.file.display();
-            let name = &spec.full_name();
-            refuse!(
-                Mismatch,
+            return mismatch(format!(
                 "{file} has no rows: `mneme table reset {name}` empties a mutable table"
-            );
+            ));
         }
         match (spec.kind, &self.keys) {
-            (TableKind::Dense { .. }, None) if import.merge && !import.no_keys => refuse!(
-                Mismatch,
-                "{} has no row ids to merge by: give them with --keys, or positions by --no-keys",
-                import.file.display()
-            ),
+            (TableKind::Dense { .. }, None) if import.merge && !import.no_keys => {
+                mismatch(format!(
+                    "{file} has no row ids to merge by: give them with --keys, or positions by \
+                     --no-keys"
+                ))
+            }
             (TableKind::Dense { .. }, _) if import.merge => Ok(()),
             (TableKind::Dense { .. }, _) if import.seal => self.order_version(import, spec),
             (TableKind::Dense { rows }, Some(_)) => self.check_row_ids(import, spec, rows),
-            (TableKind::Dense { rows }, None) if rows != self.file.rows() => {
-                let file = import.file.display();
-                let found = of(self.file.rows(), "row");
-                refuse!(
-                    Mismatch,
-                    "{file} has {found}, table '{}' has {rows}: give their row ids with \
-                     --keys; --seal changes that number, and keeps no optimizer state",
-                    spec.full_name()
-                )
-            }
+            (TableKind::Dense { rows }, None) if rows != self.file.rows() => mismatch(format!(
+                "{file} has {}, table '{name}' has {rows}: give their row ids with --keys; --seal \
+                 changes that number, and keeps no optimizer state",
+                of(self.file.rows(), "row")
+            )),
             (TableKind::Hashed, None) if import.no_keys => {
                 self.keys = Some(Spool::of(KeyType::U64, 0..self.file.rows())?);
                 Ok(())
@@ -431,13 +402,10 @@ impl FileRows {
                 } else {
                     "--keys FILE.npy or a column of it".into()
                 };
-                refuse!(
-                    Mismatch,
-                    "table '{}' is hashed and {} has no keys: give {keys}, or --no-keys for \
-                     positions",
-                    spec.full_name(),
-                    import.file.display()
-                )
+                mismatch(format!(
+                    "table '{name}' is hashed and {file} has no keys: give {keys}, or --no-keys \
+                     for positions"
+                ))
             }
             _ => Ok(()),
         }
@@ -462,7 +430,7 @@ impl FileRows {
             let at = self.position(at as usize);
             let named = self.key_origin(import);
             let line = format!(
-                "{named}: key {given} at position {at} is no row of table '{name}', which is \
+                "{named}: key {given} at position {at} is not a row id of table '{name}', which is \
                  dense and has {}",
                 of(rows, "row")
             );
@@ -481,10 +449,9 @@ impl FileRows {
         let found = self.rows();
         let name = &spec.full_name();
         if found == 0 && spec.kind != (TableKind::Dense { rows: 0 }) {
-            refuse!(
-                Mismatch,
+            return mismatch(format!(
                 "{file} has no rows, and a new version would replace all of table '{name}'"
-            );
+            ));
         }
         let mut last = None;
         let mut is_in_order = self.file.rows() == found;
@@ -494,20 +461,19 @@ impl FileRows {
             if self.is_signed && id.cast_signed() < 0 {
                 let key = self.as_given(id);
                 let at = self.position(at as usize);
-                refuse!(
-                    Mismatch,
-                    "{file}: key {key} at position {at} is no row of table '{name}', which is dense"
-                );
+                return mismatch(format!(
+                    "{file}: key {key} at position {at} is not a row id of table '{name}', which \
+                     is dense"
+                ));
             }
             Ok(())
         })?;
         if let Some(last) = last.filter(|last| *last >= found) {
-            refuse!(
-                Mismatch,
+            return mismatch(format!(
                 "{file} has {found} of the {} rows from 0 to {last}, and a new version of table \
                  '{name}' needs all of them",
                 u128::from(last) + 1
-            );
+            ));
         }
         let dropped = std::mem::take(&mut self.dropped);
         if let Some(ids) = self.keys.take().filter(|_| !is_in_order) {
@@ -554,10 +520,8 @@ impl RowSource<AdminError> for FileRows {
                 rows = kept.into();
             }
             let count = rows.len() / stride;
-            send(&Batch::new(
-                Keys::select(&keys.take(count)?.0, 0..count),
-                rows,
-            ))
+            let (own, _) = keys.take(count)?;
+            send(&Batch::new(Keys::select(&own, 0..count), rows))
         })
     }
 }
@@ -616,7 +580,7 @@ fn keys_of_file(
     warnings: &mut Vec<String>,
 ) -> Result<Spool, AdminError> {
     let (keys, doubt) = files::keys_and_doubt(path)?;
-    // A header that was taken for a key shows in their number.
+    // A header that was mistaken for a key makes the number of keys differ from the number of rows.
     let guess = doubt.and_then(|doubt| doubt.guess(KeyType::U64));
     warnings.extend(guess.map(|why| format!("{}: {why}", path.display())));
     let selection = rows.selection();
@@ -625,12 +589,11 @@ fn keys_of_file(
     if found != wanted {
         let keys = of(found, "key");
         let rows = of(wanted, "row");
-        refuse!(
-            Mismatch,
-            "{}: {keys} for the {rows} of {}",
-            path.display(),
-            import.file.display()
-        );
+        let file = import.file.display();
+        return mismatch(format!(
+            "{}: {keys} for the {rows} of {file}",
+            path.display()
+        ));
     }
     Ok(selection.kept_keys(keys)?)
 }
@@ -643,11 +606,10 @@ fn is_file(path: &Path) -> bool {
 /// The required key type, if the existing table or the caller specifies one.
 fn key_type(import: &Import, spec: Option<&TableSpec>) -> Result<Option<KeyType>, AdminError> {
     match (spec.map(|spec| spec.key_type), import.key_type) {
-        (Some(has), Some(asked)) if has != asked => refuse!(
-            Options,
+        (Some(has), Some(asked)) if has != asked => Err(AdminError::Options(format!(
             "table '{}' has {has} keys, --key-type says {asked}",
             import.name
-        ),
+        ))),
         (has, asked) => Ok(has.or(asked)),
     }
 }
@@ -659,11 +621,10 @@ fn state(import: &Import, spec: Option<&TableSpec>) -> Result<Vec<Column>, Admin
         Some(spec) if spec.optimizer != Optimizer::None || spec.master => {
             Ok(spec.state_parts().iter().map(Column::from).collect())
         }
-        _ => refuse!(
-            Options,
+        _ => Err(AdminError::Options(format!(
             "table '{}' has no optimizer, and so no state: leave --state out, or import into a \
              table that was created with the optimizer",
             import.name
-        ),
+        ))),
     }
 }

@@ -15,7 +15,7 @@ use mneme_proto::tenant::split_name;
 use super::Import;
 use super::source::FileRows;
 use crate::capacity::{self, Incoming, check_cluster};
-use crate::error::check_same_tier;
+use crate::error::{check_not_cache, check_same_tier, table_conflict};
 use crate::incomplete::{Mark, option};
 use crate::progress::OnProgress;
 use crate::{AdminError, Refused, bulk};
@@ -36,10 +36,8 @@ pub(super) fn fits(
         let options = options.table_options().map_err(Refusal::from)?;
         // The shards and their nodes are not known yet, so `fits_nodes` checks again.
         let cost = QuotaCost::of(&spec, &options, import.seal, []);
-        client.check_quota(
-            &import.name,
-            cost.bytes(counted_rows(import, &spec, source)),
-        )?;
+        let bytes = cost.bytes(counted_rows(import, &spec, source));
+        client.check_quota(&import.name, bytes)?;
         let table = (spec, options.copies());
         return check_cluster(client, &file, table, rows, import.seal, 0);
     };
@@ -58,13 +56,9 @@ pub(super) fn fits(
         return Ok(());
     }
     if let Some(keys) = &source.keys {
-        capacity::within_limits(
-            client,
-            &found.spec,
-            rows,
-            Some(keys).filter(|_| !import.seal && !empties(import, found)),
-        )
-        .map_err(|error| error.about(&file))?;
+        let added = Some(keys).filter(|_| !import.seal && !empties(import, found));
+        capacity::within_limits(client, &found.spec, rows, added)
+            .map_err(|error| error.about(&file))?;
     }
     fits_quota(import, client, found, source)?;
     let fits = match import {
@@ -166,12 +160,11 @@ pub(super) fn open(
         }
         Some(found) if empties(import, found) => {
             let table = client.table_by_id(found.table)?;
-            crate::error::check_not_cache(&table, "an import")?;
+            check_not_cache(&table, "an import")?;
             table.spec().check_not_quantized()?;
             if !import.replace && !has_no_rows(table.state()) {
-                let what = format!("table '{}'", found.spec.full_name());
-                let why = "it has got rows while the file was read: run the import again";
-                return Err(Refusal::conflict(what, why).into());
+                let why = "rows were written to it while the file was read: run the import again";
+                return Err(table_conflict(&found.spec, why).into());
             }
             Mark::empty(client, &import.name)?
         }
@@ -225,20 +218,16 @@ pub(super) fn adopt_seed(
     if map.options.row_seed_of(map.table, &map.spec) == seed {
         return Ok(None);
     }
-    match client.set_table(
-        &map.spec.full_name(),
-        &[(TableOptions::ROW_SEED.into(), seed.to_string())],
-    ) {
+    let options = [option(TableOptions::ROW_SEED, seed)];
+    match client.set_table(&map.spec.full_name(), &options) {
         Ok(()) => Ok(None),
         // A cluster of release 0.2.0 has no such option.
         Err(ClientError::Refused(
             why @ (Refusal::NotPermitted { .. } | Refusal::Schema { .. }),
-        )) => {
-            let effect = "new keys get other initial rows than in the exported table";
-            Ok(Some(format!(
-                "the table keeps its own seed, so {effect}: {why}"
-            )))
-        }
+        )) => Ok(Some(format!(
+            "the table keeps its own seed, so new keys get other initial rows than in the exported \
+             table: {why}"
+        ))),
         Err(error) => Err(error.into()),
     }
 }
@@ -271,20 +260,15 @@ pub(super) fn existing(
             Err(Refused::new(line, Refusal::TableExists { table }).into())
         }
         Some(table) if table.state == TableState::Sealed && !import.seal && !import.delta => {
-            let refusal = Refusal::table_state(
-                name.clone(),
-                "sealed",
-                match (import.state, import.replace) {
-                    (true, _) => {
-                        "it keeps no optimizer state; to go on training, make another \
-                        table with `mneme table create` and the same optimizer, and import into \
-                        that"
-                    }
-                    (false, true) => "--seal, in place of --replace, publishes a new version of it",
-                    (false, false) => "--seal publishes a new version of it",
-                },
-            );
-            Err(refusal.into())
+            let remedy = if import.state {
+                "it keeps no optimizer state; to go on training, make another table with `mneme \
+                 table create` and the same optimizer, and import into that"
+            } else if import.replace {
+                "--seal, in place of --replace, publishes a new version of it"
+            } else {
+                "--seal publishes a new version of it"
+            };
+            Err(Refusal::table_state(name, "sealed", remedy).into())
         }
         None if !import.create || import.state => {
             let remedy = match (import.state, import.replace) {

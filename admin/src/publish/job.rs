@@ -27,21 +27,28 @@ use super::task::WrittenShard;
 use super::{Receipt, check_not_in_use, existing, key_words};
 use crate::bulk::{ConvertedRows, elements, quantize_remedy};
 use crate::capacity::{self, Incoming};
-use crate::error::{check_not_cache, check_same_tier};
+use crate::error::{check_not_cache, check_same_tier, table_conflict};
 use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::snapshots::{Earlier, StagedRows, Staging};
 use crate::text::of;
 use crate::version::{
     Began, Changes, Load, MergedRows, NewVersion, Target, VersionOptions, VersionRows,
-    check_mergeable, not_begun, version_setters,
+    check_mergeable, check_nothing_staged, no_base_warning, not_begun, version_setters,
 };
 use crate::{AdminError, Definition, Meaning, Merged, Published, Quantized, RowKeys};
 
-const ENDED: &str = "the job has ended: it was committed, aborted or pruned";
+/// Fails if the job's files have been removed.
+fn check_open(staging: &Staging<'_>) -> Result<(), AdminError> {
+    if !staging.exists()? {
+        let why = "the job has ended: it was committed, aborted or pruned";
+        return Err(AdminError::Options(why.into()));
+    }
+    Ok(())
+}
 
 /// The options of a [`VersionJob`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[must_use]
 pub struct JobOptions {
     name: String,
@@ -81,10 +88,11 @@ pub struct VersionJob {
     pub(super) spec: TableSpec,
     /// The table, if it existed when the job began.
     table: Option<TableId>,
-    /// The version that it had then.
+    /// The table's version when the job began.
     #[serde(default)]
     began: TableGeneration,
-    /// Its last erasure then, or without a table the time. A job of release 0.6.0 has none.
+    /// The table's last erasure when the job began, or that time if there was no table. A job of
+    /// release 0.6.0 has none.
     #[serde(default)]
     erased_ms: Option<u64>,
     /// No digest of a table covers this key's row.
@@ -137,11 +145,7 @@ impl VersionRows for JobRows<'_> {
     }
 
     fn confirm(&self) -> Result<(), AdminError> {
-        if self.staging.exists()? {
-            Ok(())
-        } else {
-            Err(AdminError::Options(ENDED.into()))
-        }
+        check_open(self.staging)
     }
 }
 
@@ -170,10 +174,9 @@ pub(super) fn check_permitted(
             table: table.id(),
             request,
         };
-        let answer = client
-            .ask_nodes(&[(&nodes[0], request)], client.config().deadline)?
-            .pop();
-        if let Some(Err(NodeFault::Refused(refusal @ Refusal::NotPermitted { .. }))) = answer {
+        let mut answers = client.ask_nodes(&[(&nodes[0], request)], client.config().deadline)?;
+        if let Some(Err(NodeFault::Refused(refusal @ Refusal::NotPermitted { .. }))) = answers.pop()
+        {
             return Err(refusal.into());
         }
     }
@@ -188,32 +191,26 @@ impl JobOptions {
         Self {
             name: name.into(),
             through: through.into(),
-            create: None,
-            key_type: None,
-            dense: false,
-            replicas: None,
-            tier: None,
-            merge: false,
-            definition: None,
-            version: VersionOptions::default(),
+            ..Self::default()
         }
     }
 
     setters! {
-        /// Has the commit create the table with these rows. One that exists must have them.
+        /// Makes the commit create the table with this row schema. An existing table must have the
+        /// same.
         pub fn create(impl Into<Option<RowSchema>>);
-        /// The keys of a new table, by default integers. One that exists must have them.
+        /// The keys of a new table, by default integers. An existing table must have the same.
         pub fn key_type(impl Into<Option<KeyType>>);
         /// Makes a new table dense. The keys are then the row ids from 0 on, without a gap.
         pub fn dense(bool);
-        /// The copies of each shard of a new table. One that exists must have as many.
+        /// The copies of each shard of a new table. An existing table must have as many.
         pub fn replicas(impl Into<Option<u32>>);
-        /// The tier of a new table. One that exists must have it.
+        /// The tier of a new table. An existing table must have the same.
         pub fn tier(impl Into<Option<TierChoice>>);
         /// Makes the version from the one that the table has when the job begins: the job's rows
         /// replace those of their keys, or are added. They pass through the process that commits.
         pub fn merge(bool);
-        /// Gives a new table all that the table of the rows had.
+        /// Gives a new table the definition of the table that the rows come from.
         #[doc(hidden)]
         pub fn definition(Option<Definition>);
     }
@@ -231,10 +228,7 @@ impl JobOptions {
             None => Some(client.table(&self.name)?),
         };
         check_permitted(client, &self.name, table.as_ref())?;
-        let Began {
-            version: began,
-            erased_ms,
-        } = match &table {
+        let began = match &table {
             Some(table) => Began::of(&table.map()),
             None => Began {
                 version: TableGeneration(0),
@@ -243,7 +237,7 @@ impl JobOptions {
         };
         let spec = self.spec(client, table.as_ref().map(Table::spec).as_deref())?;
         if let Some(required) = self.version.if_version {
-            check_published(&spec, began, required.into())?;
+            check_published(&spec, began.version, required.into())?;
         }
         match &table {
             Some(table) => self.check_table(table, &spec)?,
@@ -254,20 +248,18 @@ impl JobOptions {
             }
         }
         let mut repositories = client.repositories()?.into_iter();
-        let url = repositories
-            .find(|known| known.name == self.through)
-            .map(|known| known.url);
+        let repository = repositories.find(|known| known.name == self.through);
         Ok(VersionJob {
             id: Staging::begin(client, &self.through, self.version.deadline)?.id,
-            url: url.unwrap_or_default(),
+            url: repository.map(|known| known.url).unwrap_or_default(),
             spec,
             padding_key: match &table {
                 Some(table) => table.spec().padding_key,
                 None => self.definition.as_ref().and_then(|own| own.padding_key),
             },
             table: table.map(|table| table.id()),
-            began,
-            erased_ms: Some(erased_ms),
+            began: began.version,
+            erased_ms: Some(began.erased_ms),
             options: self,
         })
     }
@@ -281,16 +273,11 @@ impl JobOptions {
         (spec, options)
     }
 
-    /// What the options ask for. What they leave open is as in `table`.
+    /// The spec that the options ask for. Unset options take their values from `table`.
     fn spec(&self, client: &Client, table: Option<&TableSpec>) -> Result<TableSpec, AdminError> {
         let defined = self.definition.as_ref().map(Definition::schema);
-        let has_dim = |own: &&RowSchema| {
-            own.validate().is_ok()
-                && self
-                    .create
-                    .as_ref()
-                    .is_some_and(|given| given.dim() == own.dim())
-        };
+        let dim = self.create.as_ref().map(RowSchema::dim);
+        let has_dim = |own: &&RowSchema| own.validate().is_ok() && dim == Some(own.dim());
         let given = defined.as_ref().filter(has_dim).or(self.create.as_ref());
         let given = given
             .or(table.map(|own| &own.schema))
@@ -302,23 +289,17 @@ impl JobOptions {
         } else {
             TableKind::Hashed
         };
-        let shards = match self
-            .version
-            .shards
-            .map(NonZeroU32::get)
-            .or(table.map(|own| own.shards))
-        {
+        let shards = self.version.shards.map(NonZeroU32::get);
+        let shards = match shards.or(table.map(|own| own.shards)) {
             Some(shards) => shards,
             None => (client.status()?.nodes.len() as u32 * SHARDS_PER_NODE_DEFAULT)
                 .next_power_of_two()
                 .min(SHARDS_MAX),
         };
+        let key_type = self.key_type.or(table.map(|own| own.key_type));
         let spec = TableSpec {
             tenant: client.config().tenant.clone(),
-            key_type: self
-                .key_type
-                .or(table.map(|own| own.key_type))
-                .unwrap_or_default(),
+            key_type: key_type.unwrap_or_default(),
             tier: self.tier.unwrap_or_default(),
             shards,
             ..TableSpec::new(self.name.clone(), kind, schema)
@@ -337,14 +318,13 @@ impl JobOptions {
         check_same_tier(&map, self.tier)?;
         if map.state != TableState::Loading {
             let is_sealed = map.generation.0 != 0;
-            let checked = map
-                .options
-                .check_unprotected(&map.spec, "replaced", is_sealed);
+            let options = &map.options;
+            let checked = options.check_unprotected(&map.spec, "replaced", is_sealed);
             checked.map_err(|refusal| refusal.of_table(&self.name))?;
         }
         if self.merge {
             check_mergeable(&map, &RowKeys::default())?;
-            crate::version::check_nothing_staged(table, self.version.no_publish)?;
+            check_nothing_staged(table, self.version.no_publish)?;
         }
         if map.spec.optimizer != Optimizer::None {
             check_not_in_use(table, &self.name, "this job")?;
@@ -388,12 +368,9 @@ impl VersionJob {
     }
 
     fn staging<'a>(&self, client: &'a Client) -> Result<Staging<'a>, AdminError> {
-        Ok(Staging::open(
-            client,
-            &self.options.through,
-            self.id,
-            self.options.version.deadline,
-        )?)
+        let through = &self.options.through;
+        let deadline = self.options.version.deadline;
+        Ok(Staging::open(client, through, self.id, deadline)?)
     }
 
     /// Ends the job and removes its files. It does nothing if the job has ended.
@@ -415,7 +392,8 @@ impl VersionJob {
         self.commit_with(client, receipts, RowKeys::default(), go_on)
     }
 
-    /// Has the table record what the tasks have found in their frames, if it lacks that.
+    /// Records in the table the metadata that the tasks found in their data frames, unless it is
+    /// recorded already.
     #[doc(hidden)]
     pub fn with_meaning(mut self, meaning: Meaning) -> Self {
         self.options.definition.get_or_insert_default().meaning = meaning;
@@ -437,22 +415,17 @@ impl VersionJob {
         if !(self.options.merge || deleted.numbers.is_empty()) {
             return Err(AdminError::Options("--delete-keys needs --merge".into()));
         }
-        let deleted = deleted
-            .into_type(self.spec.key_type)
-            .map_err(AdminError::Mismatch)?;
+        let deleted = deleted.into_type(self.spec.key_type);
+        let deleted = deleted.map_err(AdminError::Mismatch)?;
         let written = self.shards_of(receipts)?;
+        let stored = written.iter().filter_map(|shard| shard.stored.clone());
         let staged = StagedRows {
             staging: self.staging(client)?,
             spec: self.spec.clone(),
             shape: RowShape::of(&self.spec, true),
-            shards: written
-                .iter()
-                .filter_map(|shard| shard.stored.clone())
-                .collect(),
+            shards: stored.collect(),
         };
-        if !staged.staging.exists()? {
-            return Err(AdminError::Options(ENDED.into()));
-        }
+        check_open(&staged.staging)?;
         let target = self.target(client, staged.rows(), &written)?;
         let earlier = match &target {
             Target::Existing(table, _) => Some(staged.staging.settle(table)?),
@@ -472,9 +445,8 @@ impl VersionJob {
         receipts.iter().for_each(|receipt| errors += receipt.errors);
         published.quantized = Quantized::of(&self.spec.schema, errors);
         published.from = self.options.through.clone();
-        published
-            .warnings
-            .extend(staged.staging.remove().err().map(|error| error.to_string()));
+        let left = staged.staging.remove().err().map(|error| error.to_string());
+        published.warnings.extend(left);
         Ok(published)
     }
 
@@ -497,10 +469,9 @@ impl VersionJob {
         }
         let name = self.spec.full_name();
         let mut version = NewVersion::new(client, &name, target.clone(), &options);
-        let definition = self.options.definition.as_ref();
-        version.meaning = definition
-            .map(|own| own.meaning.clone())
-            .unwrap_or_default();
+        if let Some(definition) = &self.options.definition {
+            version.meaning = definition.meaning.clone();
+        }
         let rows: &mut dyn VersionRows = match &target {
             Target::Existing(table, base) if self.merges() => {
                 check_mergeable(&table.map(), deleted)?;
@@ -524,21 +495,17 @@ impl VersionJob {
         };
         let mut published = version.publish(&mut rows, progress)?;
         if self.options.merge && !self.merges() {
-            published
-                .warnings
-                .push(crate::version::no_base_warning(&name));
+            published.warnings.push(no_base_warning(&name));
         }
-        Ok(Published {
-            table: self.options.name.clone(),
-            ..published
-        })
+        published.table.clone_from(&self.options.name);
+        Ok(published)
     }
 
     /// Returns one attempt for each shard, in order.
     fn shards_of<'r>(&self, receipts: &'r [Receipt]) -> Result<Vec<&'r WrittenShard>, AdminError> {
         let refuse = |why: String| Err(AdminError::Mismatch(why));
         if receipts.iter().any(|receipt| receipt.job != self.id) {
-            return refuse("a receipt is of another job".into());
+            return refuse("a receipt belongs to another job".into());
         }
         let mut shards = BTreeMap::new();
         for (shard, own) in receipts.iter().flat_map(|receipt| &receipt.shards) {
@@ -572,11 +539,7 @@ impl VersionJob {
             shards: options.version.shards.map_or(0, NonZeroU32::get),
             ..self.spec.clone()
         };
-        let last = written
-            .iter()
-            .map(|shard| shard.last_key)
-            .max()
-            .unwrap_or(0);
+        let last = written.iter().map(|own| own.last_key).fold(0, u64::max);
         match &mut spec.kind {
             _ if self.merges() => {}
             _ if rows == 0 => {
@@ -595,11 +558,7 @@ impl VersionJob {
         }
         let existing = existing(client, &name)?;
         if self.table.is_some() && self.table != existing.as_ref().map(Table::id) {
-            return Err(Refusal::conflict(
-                format!("table '{name}'"),
-                "it was dropped during the job",
-            )
-            .into());
+            return Err(table_conflict(&self.spec, "it was dropped during the job").into());
         }
         let Some(table) = existing else {
             return Ok(Target::New(options.new_table(spec).into()));

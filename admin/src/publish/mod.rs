@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, CreateOptions, Missing, PullOptions};
+use mneme_client::{ClientError, CreateOptions, Missing};
 use mneme_files::Spool;
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::publish::{KnownErasure, Source};
@@ -32,6 +32,7 @@ use crate::import::find;
 use crate::progress::{OnProgress, report};
 use crate::setters::setters;
 use crate::snapshots::StagedRows;
+use crate::text::in_full;
 use crate::version::{
     Loaded, NewVersion, Origin, Target, VersionOptions, VersionRows, publish_all, version_setters,
 };
@@ -39,7 +40,7 @@ use crate::{AdminError, Meaning, Progress, Published};
 
 /// A new version of a table, made from another table. Its options are those of
 /// `mneme table publish --from`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct Publish {
     name: String,
@@ -50,7 +51,7 @@ pub struct Publish {
     version: VersionOptions,
 }
 
-/// Refuses a mutable table with rows, whose pushes a version from `source` would end.
+/// Refuses a mutable table with rows: a version from `source` would make it read-only.
 fn check_not_in_use(table: &Table, name: &str, source: &str) -> Result<(), AdminError> {
     if table.state() != TableState::Mutable {
         return Ok(());
@@ -88,7 +89,7 @@ fn existing(client: &Client, name: &str) -> Result<Option<Table>, ClientError> {
 /// The rows of a table, and a check that follows each pass over them.
 struct CheckedRows<'a> {
     rows: &'a mut dyn RowSource<AdminError>,
-    /// Fails if the table is no longer the one that was begun with.
+    /// Fails if the table was replaced or reset since the read began.
     check: &'a dyn Fn() -> Result<(), AdminError>,
 }
 
@@ -121,10 +122,8 @@ impl RowSource<AdminError> for RowsInMemory<'_> {
     fn send_to(&mut self, sink: RowSink<'_, AdminError>) -> Result<(), AdminError> {
         bulk::batch_ranges(self.bytes.len() / self.stride, self.stride).try_for_each(|ids| {
             let rows = self.bytes[ids.start * self.stride..ids.end * self.stride].to_vec();
-            sink(&Batch::new(
-                Keys::Range(ids.start as u64..ids.end as u64),
-                rows,
-            ))
+            let keys = Keys::Range(ids.start as u64..ids.end as u64);
+            sink(&Batch::new(keys, rows))
         })
     }
 }
@@ -141,25 +140,16 @@ pub fn publish_bytes(
 ) -> Result<Published, AdminError> {
     let table = client.table(name)?;
     let stride = table.spec().row_bytes() as usize;
-    let wanted = table
-        .spec()
-        .dense_layout()
-        .map(|all| all.rows() * stride as u64);
-    if wanted != Some(bytes.len() as u64) {
-        let line = format!(
-            "{} B are not all rows of the dense table '{name}'",
-            bytes.len()
-        );
+    let given = bytes.len() as u64;
+    let layout = table.spec().dense_layout();
+    if layout.is_none_or(|all| all.rows() * stride as u64 != given) {
+        let line = format!("table '{name}' is not a dense table with exactly {given} B of rows");
         return Err(AdminError::Mismatch(line));
     }
     let mut rows = RowsInMemory { bytes, stride };
-    NewVersion::new(
-        client,
-        name,
-        Target::existing(&table),
-        &VersionOptions::default(),
-    )
-    .publish(&mut ConvertedRows::new(&mut rows, None), progress)
+    let options = VersionOptions::default();
+    let version = NewVersion::new(client, name, Target::existing(&table), &options);
+    version.publish(&mut ConvertedRows::new(&mut rows, None), progress)
 }
 
 impl Publish {
@@ -170,10 +160,7 @@ impl Publish {
         Self {
             name: name.into(),
             source: source.into(),
-            through: None,
-            tier: None,
-            nodes: None,
-            version: VersionOptions::default(),
+            ..Self::default()
         }
     }
 
@@ -222,10 +209,8 @@ impl Publish {
         client: &Client,
         progress: OnProgress<'_>,
     ) -> Result<Vec<Published>, AdminError> {
-        let mut names = std::collections::HashSet::new();
-        let mut full = all
-            .iter()
-            .map(|own| crate::text::in_full(client, &own.name));
+        let mut names = BTreeSet::new();
+        let mut full = all.iter().map(|own| in_full(client, &own.name));
         if let Some(name) = full.find(|name| !names.insert(name.clone())) {
             let line = format!("table '{name}' is named twice: give it one source");
             return Err(AdminError::Options(line));
@@ -247,9 +232,8 @@ impl Publish {
                 now => (now?.resets() != resets).then_some("restored or reset"),
             };
             if let Some(event) = event {
-                let line = format!("table '{name}' was {event} during the publish");
                 return Err(AdminError::Mismatch(format!(
-                    "{line}: no table has switched"
+                    "table '{name}' was {event} during the publish: no table has switched"
                 )));
             }
         }
@@ -315,38 +299,27 @@ impl Publish {
             };
             let pull = |progress: OnProgress<'_>| {
                 let keys = bulk::sorted_keys::<AdminError>(&table, spool(), deadline)?;
-                let mut options = PullOptions {
-                    deadline,
-                    ..PullOptions::default()
-                };
+                let mut options = bulk::pull_options(false, deadline);
                 if may_lose_keys(begun) {
                     options.missing = Missing::Error;
                 }
-                copy(
-                    &mut PulledRows::new(&table, &begun.spec, keys.as_ref(), options),
-                    progress,
-                )
+                let mut rows = PulledRows::new(&table, &begun.spec, keys.as_ref(), options);
+                copy(&mut rows, progress)
             };
             let removes_rows = may_lose_keys(begun) && begun.options.retention.removes_rows();
             let is_gone = |pulled: &Result<_, _>| match pulled {
                 Err(AdminError::Client { cause, .. }) => bulk::is_key_gone(cause),
                 _ => false,
             };
-            match (!removes_rows)
-                .then(|| pull(progress))
-                .filter(|pulled| !is_gone(pulled))
-            {
-                Some(pulled) => pulled?,
-                None => {
-                    let scans =
-                        (0..begun.spec.shards).map(|shard| table.scan_shard(shard, deadline));
-                    let stride = begun.spec.row_bytes() as usize;
-                    let go_on = || report(progress, Progress::new(0, 0), AdminError::Interrupted);
-                    copy(
-                        &mut SpooledRows::scan(&table, scans, stride, spool(), go_on)?,
-                        progress,
-                    )?
-                }
+            let pulled = (!removes_rows).then(|| pull(progress));
+            if let Some(pulled) = pulled.filter(|pulled| !is_gone(pulled)) {
+                pulled?
+            } else {
+                let scans = (0..begun.spec.shards).map(|shard| table.scan_shard(shard, deadline));
+                let stride = begun.spec.row_bytes() as usize;
+                let go_on = || report(progress, Progress::new(0, 0), AdminError::Interrupted);
+                let mut rows = SpooledRows::scan(&table, scans, stride, spool(), go_on)?;
+                copy(&mut rows, progress)?
             }
         };
         loaded.report.from.clone_from(&self.source);
@@ -374,7 +347,7 @@ impl Publish {
             .replicas(copies)
             .nodes(self.nodes.or(Some(from.options.nodes).filter(|n| *n > 0)));
         let mut shards = self.version.shards.map_or(0, Into::into);
-        // The first version of a table that grows says nothing about the later ones.
+        // A growing table's first version does not predict the size of later ones.
         if shards == 0 && may_lose_keys(from) && self.nodes.is_none_or(|n| n <= from.spec.shards) {
             let sets = from.shards.iter().flat_map(|set| &set.replicas);
             let nodes = BTreeSet::from_iter(sets.map(|copy| copy.node)).len() as u32;
@@ -405,11 +378,7 @@ impl Publish {
         let name = spec.full_name();
         check_same_tier(&target.map(), self.tier)?;
         check_same_nodes(&target.map(), self.nodes)?;
-        if self
-            .version
-            .shards
-            .is_some_and(|shards| shards.get() != spec.shards)
-        {
+        if self.version.shards.is_some_and(|n| n.get() != spec.shards) {
             return Err(AdminError::Mismatch(format!(
                 "table '{name}' keeps its {} shards: leave --shards out, or use a new table",
                 spec.shards
@@ -445,14 +414,13 @@ impl Publish {
         } else {
             return Ok(());
         };
-        let cast = spec
-            .schema
-            .dtype()
-            .filter(|own| wanted.schema.dtype() != Some(*own) && self.version.quantize.is_none());
-        let remedy = cast
-            .map(|dtype| format!("give --cast {dtype}"))
-            .or_else(|| bulk::quantize_remedy(&spec.schema, &wanted.schema))
-            .unwrap_or_else(|| "publish into another table".into());
+        let needs_cast =
+            |own: &_| wanted.schema.dtype() != Some(*own) && self.version.quantize.is_none();
+        let remedy = match spec.schema.dtype().filter(needs_cast) {
+            Some(dtype) => format!("give --cast {dtype}"),
+            None => bulk::quantize_remedy(&spec.schema, &wanted.schema)
+                .unwrap_or_else(|| "publish into another table".into()),
+        };
         Err(AdminError::Mismatch(format!(
             "table '{name}' has {has}, and '{source}' would give it {gives}: {remedy}"
         )))
@@ -461,7 +429,7 @@ impl Publish {
     /// Refuses a source whose rows were replaced as a whole while they were read.
     fn check_source(&self, client: &Client, begun: &TableMap) -> Result<(), AdminError> {
         let now = client.table_by_id(begun.table)?.map();
-        // A reset makes every shard anew. A fail-over or a move changes only some of them.
+        // A reset creates every shard again. A fail-over or a move changes only some of them.
         let mut shards = begun.shards.iter().zip(&now.shards);
         let event = if now.generation != begun.generation {
             "got another version"

@@ -124,11 +124,8 @@ impl TaskWriter {
         ids: &[impl AsRef<str>],
         values: &[f32],
     ) -> Result<(), AdminError> {
-        self.put_entries(
-            KeyType::String,
-            ids.iter().map(|id| id.as_ref().into()),
-            values,
-        )
+        let entries = ids.iter().map(|id| id.as_ref().into());
+        self.put_entries(KeyType::String, entries, values)
     }
 
     fn take_rows(&mut self) -> Result<Sorter, AdminError> {
@@ -161,12 +158,10 @@ impl TaskWriter {
                 return Err(job.refuse(entry, &format!("is longer than {ID_BYTES_MAX} B")));
             }
             if job.spec.kind != TableKind::Hashed && entry.key >= DENSE_ROWS_MAX {
-                return Err(job.refuse(entry, "is no row of a dense table"));
+                return Err(job.refuse(entry, "is not a valid row id of a dense table"));
             }
-            let row = self
-                .conversion
-                .convert_values(values)
-                .map_err(|why| job.refuse(entry, &why))?;
+            let row = self.conversion.convert_values(values);
+            let row = row.map_err(|why| job.refuse(entry, &why))?;
             let shard = self.shards.entry(job.shard_of(entry.key)).or_default();
             shard.rows += 1;
             shard.digest = shard.digest.wrapping_add(row_hash(entry.key, row));
@@ -217,10 +212,9 @@ impl TaskWriter {
         rand::rng()
             .reseed()
             .map_err(|error| AdminError::Staging(error.into()))?;
-        let lane = rand::random();
         let file = FileId {
             snapshot: job.id,
-            lane,
+            lane: rand::random(),
         };
         let shape = RowShape::of(&job.spec, true);
         let mut writer =
@@ -234,7 +228,10 @@ impl TaskWriter {
                 return Err(if last_id == row.id {
                     job.refuse(row, "occurs several times: leave one row of each key")
                 } else {
-                    job.refuse(row, &format!("has the hash of '{last_id}': rename one"))
+                    job.refuse(
+                        row,
+                        &format!("has the same hash as '{last_id}': rename one"),
+                    )
                 });
             }
             row.id.clone_into(&mut last_id);

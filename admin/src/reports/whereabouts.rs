@@ -98,10 +98,8 @@ impl Whereabouts {
     /// The path that a pull takes.
     #[must_use]
     pub fn chosen(&self) -> &'static str {
-        self.paths
-            .iter()
-            .find(|path| path.chosen)
-            .map_or("none", |path| path.name)
+        let chosen = self.paths.iter().find(|path| path.chosen);
+        chosen.map_or("none", |path| path.name)
     }
 
     /// The report as human-readable text.

@@ -203,10 +203,8 @@ impl DeltaExport {
         };
         let tables = std::slice::from_ref(&self.table);
         let manifest = snapshots.manifest(of.name.as_deref(), tables)?;
-        let table = manifest
-            .table(&self.table)
-            .expect("it was looked for")
-            .clone();
+        let table = manifest.table(&self.table).cloned();
+        let table = table.expect("`manifest` has checked that the snapshot has the table");
         let end = DeltaEnd {
             snapshot: manifest.name,
             digest: 0,
@@ -234,10 +232,8 @@ impl DeltaExport {
         } else {
             return Ok(parts.iter().map(Column::from).collect());
         };
-        Err(SnapshotError::Options(format!(
-            "table '{}' {why}",
-            self.table
-        )))
+        let table = &self.table;
+        Err(SnapshotError::Options(format!("table '{table}' {why}")))
     }
 }
 
@@ -253,9 +249,8 @@ fn compare(old: &mut Side, new: &mut Side, state: &[Column]) -> Result<Changes, 
     let mut add = |key: u64, id: Option<&str>, record: Option<&[u8]>, previous: u64| {
         changes.keys.numbers.push(key);
         ids.extend(id.map(str::to_owned));
-        changes
-            .records
-            .extend_from_slice(record.map_or(&[], |record| &record[..stride]));
+        let record_bytes = record.map_or(&[][..], |record| &record[..stride]);
+        changes.records.extend_from_slice(record_bytes);
         changes.deleted.push(record.is_none());
         changes.records.resize(changes.deleted.len() * stride, 0);
         changes.previous.push(previous);
@@ -263,10 +258,8 @@ fn compare(old: &mut Side, new: &mut Side, state: &[Column]) -> Result<Changes, 
     for group in 0..old_count.min(new_count) {
         let old_lists = old.list(group, new_count, with_state)?;
         let new_lists = new.list(group, old_count, with_state)?;
-        let rows = old_lists
-            .iter()
-            .flat_map(|(_, rows)| rows)
-            .filter(|row| old.counts(row));
+        let rows = old_lists.iter().flat_map(|(_, rows)| rows);
+        let rows = rows.filter(|row| old.counts(row));
         let mut before: HashMap<u64, u64> =
             rows.map(|row| (row.key, row.term(with_state))).collect();
         // Each changed key moves here with its earlier hash, so the deleted keys stay in `before`.

@@ -39,7 +39,7 @@ pub enum SnapshotError {
         fault: Box<NodeFault>,
     },
     /// The caller has cancelled the operation.
-    #[error("it was interrupted")]
+    #[error("the operation was interrupted")]
     Interrupted,
     /// A snapshot of all tables exists, but it is incomplete, or older ones were not pruned.
     #[error("{}", .0.shortfall())]

@@ -168,21 +168,17 @@ impl RemoteLanes {
         let tables = self.client.list_tables()?.into_iter();
         let with_state =
             BTreeSet::from_iter(tables.filter(|t| t.spec.state_bytes() > 0).map(|t| t.table));
-        let mut without = self
-            .lanes
-            .iter()
-            .filter(|lane| lane.generation.0 == 0 && lane.shape.state_bytes == 0);
+        let lacks_state =
+            |lane: &&RemoteLane| lane.generation.0 == 0 && lane.shape.state_bytes == 0;
+        let mut without = self.lanes.iter().filter(lacks_state);
         let Some(lane) = without.find(|lane| with_state.contains(&lane.table.0)) else {
             return Ok(());
         };
-        let why = format!(
-            "table '{}' has got an optimizer: {TAKE_AGAIN}",
-            lane.table.1
-        );
-        Err(SnapshotError::of_node(
-            lane.node.name(),
-            NodeFault::Refused(Refusal::Snapshot { why }),
-        ))
+        let (_, name) = &lane.table;
+        let why =
+            format!("table '{name}' was given an optimizer during the snapshot: {TAKE_AGAIN}");
+        let fault = NodeFault::Refused(Refusal::Snapshot { why });
+        Err(SnapshotError::of_node(lane.node.name(), fault))
     }
 
     /// Closes the lanes at the nodes. A node that misses the request closes them after a minute.
@@ -208,11 +204,8 @@ impl RemoteLanes {
         let renew = || {
             if renewed.elapsed() >= LANES_RENEWED_EVERY {
                 renewed = Instant::now();
-                let open = self
-                    .lanes
-                    .iter()
-                    .filter(|l| !l.is_read.load(Ordering::Relaxed));
-                self.ask(open, self.deadline, poll)?;
+                let is_open = |lane: &&RemoteLane| !lane.is_read.load(Ordering::Relaxed);
+                self.ask(self.lanes.iter().filter(is_open), self.deadline, poll)?;
             }
             Ok(())
         };
@@ -245,12 +238,8 @@ impl RemoteLanes {
         store: &Store,
         tally: &Tally,
     ) -> Result<Written, SnapshotError> {
-        let mut writer = LaneWriter::new(
-            store,
-            lane.file,
-            (lane.shape, lane.rows),
-            lane.bases.clone(),
-        )?;
+        let bases = lane.bases.clone();
+        let mut writer = LaneWriter::new(store, lane.file, (lane.shape, lane.rows), bases)?;
         let read = |lane: &RemoteLane| SnapshotRequest::Read { lane: lane.number };
         while let [SnapshotResponse::Piece(Some(piece))] =
             &self.ask([lane], self.deadline, read)?[..]

@@ -7,7 +7,7 @@ use std::thread;
 
 use super::{SnapshotError, THREAD_NAME};
 use crate::Progress;
-use crate::limits::PROGRESS_EVERY;
+use crate::limits::{PROGRESS_EVERY, SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
 use crate::progress::{OnProgress, report};
 
 /// The progress of an operation that several threads work on.
@@ -44,10 +44,8 @@ impl Tally {
     }
 
     pub(super) fn progress(&self) -> Progress {
-        Progress {
-            done_rows: self.done_rows.load(Ordering::Relaxed).min(self.total_rows),
-            total_rows: self.total_rows,
-        }
+        let done_rows = self.done_rows.load(Ordering::Relaxed);
+        Progress::new(done_rows.min(self.total_rows), self.total_rows)
     }
 
     /// Calls `work` for each task, in order, on up to `threads` threads. `tick` is called on this
@@ -89,10 +87,8 @@ impl Tally {
                     Err(RecvTimeoutError::Disconnected) => return,
                 };
                 if failed.is_none() {
-                    failed = result
-                        .and_then(|()| tick())
-                        .inspect_err(|_| self.stop())
-                        .err();
+                    let result = result.and_then(|()| tick());
+                    failed = result.inspect_err(|_| self.stop()).err();
                 }
             }
         });
@@ -106,6 +102,11 @@ impl Tally {
     ) -> impl FnMut() -> Result<(), SnapshotError> + 'a {
         move || report(progress, self.progress(), SnapshotError::Interrupted)
     }
+}
+
+/// The threads that keep this many nodes busy.
+pub(super) fn threads_for(nodes: usize) -> usize {
+    (nodes * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX)
 }
 
 pub(super) fn no_thread(error: &std::io::Error) -> SnapshotError {

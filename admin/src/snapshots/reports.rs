@@ -42,11 +42,9 @@ impl Created {
     /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
+        let written = count(self.written_rows);
         let changed = self.since.as_ref().map_or(String::new(), |since| {
-            format!(
-                ", {} new or changed since '{since}'",
-                count(self.written_rows)
-            )
+            format!(", {written} new or changed since '{since}'")
         });
         let line = format!(
             "snapshot {}: {} of {}{changed}, {} written",
@@ -171,36 +169,31 @@ impl Restored {
     /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
-        let line = |table: &RestoredTable| {
+        let snapshot = &self.snapshot;
+        let mut text = String::new();
+        if self.catalogue {
+            text +=
+                &format!("tenants, quotas, grants, repositories and settings: from {snapshot}\n");
+        }
+        for table in &self.tables {
+            let rows = of(table.rows, "row");
             let shards = of(table.shards.into(), "shard");
-            format!(
-                "table '{}': {} in {shards}, {}, {} {}\n",
-                table.listed_name,
-                of(table.rows, "row"),
-                table.state,
-                if table.replaced {
-                    "replaced by"
-                } else {
-                    "from"
-                },
-                self.snapshot
-            ) + &String::from_iter(table.quantized.map(|errors| format!("{errors}\n")))
-        };
-        let warnings = self.warnings.iter().map(|why| format!("warning: {why}\n"));
-        let catalogue = self.catalogue.then(|| {
-            let snapshot = &self.snapshot;
-            format!("tenants, quotas, grants, repositories and settings: from {snapshot}\n")
-        });
-        let tables = self.tables.iter().map(line);
-        catalogue
-            .into_iter()
-            .chain(tables)
-            .chain(warnings)
-            .chain(
-                self.dry_run
-                    .then(|| "this was a dry run: nothing has changed\n".into()),
-            )
-            .collect()
+            let how = if table.replaced {
+                "replaced by"
+            } else {
+                "from"
+            };
+            text += &format!(
+                "table '{}': {rows} in {shards}, {}, {how} {snapshot}\n",
+                table.listed_name, table.state
+            );
+            text.extend(table.quantized.map(|errors| format!("{errors}\n")));
+        }
+        text.extend(self.warnings.iter().map(|why| format!("warning: {why}\n")));
+        if self.dry_run {
+            text += "this was a dry run: nothing has changed\n";
+        }
+        text
     }
 }
 
@@ -263,20 +256,15 @@ impl Snapshots {
             let read = || Manifest::read(self, &info.name).ok().flatten();
             let manifest = (info.state == SnapshotState::Complete).then(read).flatten();
             let mut since = info.since.clone();
-            if let Some((since, chain)) = since
-                .as_mut()
-                .zip(manifest.as_ref().and_then(|own| own.chain))
-            {
+            let chain = manifest.as_ref().and_then(|own| own.chain);
+            if let Some((since, chain)) = since.as_mut().zip(chain) {
                 let began = utc(UNIX_EPOCH + Duration::from_millis(chain.began_ms));
                 *since += &format!(" (full on {began:.10})");
             }
+            let name = |table: &String| listed_name(&info.tenant, table, own);
             let tables = match manifest {
                 Some(manifest) => listed_names(&manifest, own),
-                None => Vec::from_iter(
-                    info.tables
-                        .iter()
-                        .map(|t| listed_name(&info.tenant, t, own)),
-                ),
+                None => info.tables.iter().map(name).collect(),
             };
             SnapshotInfo {
                 tables,

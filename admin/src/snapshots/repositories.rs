@@ -145,7 +145,9 @@ impl NewRepository {
         if read_only != was_read_only {
             match client.set_read_only(name, read_only) {
                 Err(error) if !self.read_only && error.refusal().is_some() => {
-                    warnings.push(format!("the catalogue has not recorded that: {error}"));
+                    warnings.push(format!(
+                        "the catalogue did not record whether '{name}' is read-only: {error}"
+                    ));
                     read_only = was_read_only;
                 }
                 set => set?,
@@ -209,7 +211,7 @@ fn warning(name: &str, node: &str, first: &str, found: &Probed) -> Option<String
         Probed::Works => return None,
         Probed::ReadOnly(why) => format!(
             "repository '{name}' is read-only, because node '{node}' cannot write it: {why}; add \
-             it again once that is mended"
+             it again once that is fixed"
         ),
         Probed::Unshared => format!(
             "snapshots to '{name}' will fail, because node '{node}' does not see the files of \

@@ -112,7 +112,10 @@ impl Snapshots {
                 None | Some(Ok(_)) => Ok(true),
                 Some(Err(error @ SnapshotError::Interrupted)) => Err(error),
                 Some(Err(why)) => {
-                    let why = format!("snapshot '{name}' stays and does not count: {why}");
+                    let why = format!(
+                        "snapshot '{name}' failed to verify, so it stays and does not count \
+                         towards the number to keep: {why}"
+                    );
                     warning.get_or_insert(why);
                     Ok(false)
                 }
@@ -122,10 +125,8 @@ impl Snapshots {
         let old = surplus(oldest_first, keep.get() as usize, is_intact)?;
         let is_stale = |info: &&SnapshotInfo| {
             let begun = UNIX_EPOCH + Duration::from_millis(info.created_ms);
-            info.state == SnapshotState::Unfinished
-                && begun
-                    .elapsed()
-                    .is_ok_and(|age| age > kept_unfinished(&info.name))
+            let age = begun.elapsed().unwrap_or_default();
+            info.state == SnapshotState::Unfinished && age > kept_unfinished(&info.name)
         };
         // List again: during the verification, snapshots may have been deleted and names reused.
         let now = self.list()?;

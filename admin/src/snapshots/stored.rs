@@ -19,11 +19,11 @@ use mneme_proto::version::CLUSTER_VERSION_THIRD;
 use mneme_snapshot::limits::READ_BYTES_MAX;
 use mneme_snapshot::{Files, Manifest, Store, StoredTable};
 
-use super::parallel::Tally;
+use super::parallel::{Tally, threads_for};
 use super::series::check_readable;
 use super::{Place, SnapshotError, Verified};
 use crate::Refused;
-use crate::limits::{LONG_STEP_DEADLINE, SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
+use crate::limits::LONG_STEP_DEADLINE;
 use crate::progress::OnProgress;
 use crate::text::listed;
 
@@ -58,9 +58,8 @@ pub(super) fn ask(
     request: NodeRequest,
     deadline: Duration,
 ) -> Result<NodeResponse, SnapshotError> {
-    let answer = client
-        .ask_nodes(&[(node, request)], deadline)?
-        .swap_remove(0);
+    let mut answers = client.ask_nodes(&[(node, request)], deadline)?;
+    let answer = answers.swap_remove(0);
     answer.map_err(|fault| SnapshotError::of_node(node.name(), fault))
 }
 
@@ -118,10 +117,8 @@ impl Snapshots {
     /// The deadline of each request to a node. `None` stands for [`LONG_STEP_DEADLINE`].
     #[must_use]
     pub fn deadline(self, deadline: Option<Duration>) -> Self {
-        Self {
-            deadline: deadline.unwrap_or(LONG_STEP_DEADLINE),
-            ..self
-        }
+        let deadline = deadline.unwrap_or(LONG_STEP_DEADLINE);
+        Self { deadline, ..self }
     }
 
     /// The store of a directory; `None` for a repository.
@@ -298,7 +295,7 @@ impl Snapshots {
             .flat_map(|t| t.shards.iter().map(|s| (s, t.shape())));
         let tasks = Vec::from_iter(shards.enumerate());
         let tally = Tally::new(tables.iter().map(|table| table.rows()).sum());
-        let threads = (self.executors() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
+        let threads = threads_for(self.executors());
         let verified = tally.run(&tasks, threads, tally.shown(progress), |(turn, task)| {
             let shard = task.0.clone();
             let shape = task.1;
@@ -347,7 +344,8 @@ impl Snapshots {
             };
             if let Some(found) = manifest.table(table).filter(is_foreign) {
                 return Err(SnapshotError::Options(format!(
-                    "snapshot {} has '{table}' only in another tenant: write {} if that is meant",
+                    "snapshot {} has '{table}' only in another tenant: write {} if that is \
+                     intended",
                     self.reference(&name),
                     found.spec.full_name()
                 )));
@@ -411,15 +409,18 @@ impl Snapshots {
 
     /// Removes the files of an unfinished snapshot that the caller has begun.
     pub(super) fn abandon(&self, id: SnapshotId) -> Result<(), SnapshotError> {
-        let abandon = || self.execute(PlaceRequest::Abandon { id }).map(drop);
-        match abandon() {
-            // The first node may be the one whose failure has ended the snapshot.
-            Err(error) if error.is_node_gone() => abandon(),
-            ended => ended,
+        self.execute_with_retry(PlaceRequest::Abandon { id })
+    }
+
+    /// Executes a request, and repeats it once at the next node if the first node is gone.
+    pub(super) fn execute_with_retry(&self, request: PlaceRequest) -> Result<(), SnapshotError> {
+        match self.execute(request.clone()) {
+            Err(error) if error.is_node_gone() => self.execute(request).map(drop),
+            executed => executed.map(drop),
         }
     }
 
-    /// Whether all that read this place know manifests in parts.
+    /// Whether all readers of this place support manifests in parts.
     pub(super) fn takes_parts(&self) -> Result<bool, SnapshotError> {
         match &self.access {
             Access::Directory(_) => Ok(true),

@@ -55,7 +55,7 @@ impl Load {
         })
     }
 
-    /// Has all rows of the version converted.
+    /// Sets the converter that is applied to all rows of the version.
     pub(crate) fn convert_by(&mut self, converter: Option<Converter>) {
         self.has_source_digest = converter.is_some();
         self.converter = converter;

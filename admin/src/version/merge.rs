@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, NodeFault, PullOptions, Status};
+use mneme_client::{ClientError, NodeFault, Status};
 use mneme_files::{Order, RowKeys, Sorter, Spool};
 use mneme_memory::StringIds;
 use mneme_memory::plan::{sealed_bytes_on, sealed_stride};
@@ -52,8 +52,10 @@ pub(crate) fn check_mergeable(map: &TableMap, deleted: &RowKeys) -> Result<(), A
         return Err(Refusal::table_state(name, map.state.word(), remedy).into());
     }
     if map.spec.kind != TableKind::Hashed && !deleted.numbers.is_empty() {
-        let line =
-            format!("table '{name}' is dense, so no row can be deleted: give it other values");
+        let line = format!(
+            "table '{name}' is dense, so no row can be deleted: overwrite it with other values \
+             instead"
+        );
         return Err(AdminError::Options(line));
     }
     Ok(())
@@ -65,8 +67,8 @@ pub(crate) fn check_nothing_staged(table: &Table, no_publish: bool) -> Result<()
     if (no_publish || map.generation.0 == 0) && !table.versions()?.staged.is_empty() {
         let name = map.spec.full_name();
         let remedy = format!(
-            "a merge would lack its rows: `mneme table publish {name}` publishes it first, and \
-             `mneme table release {name} --staged` deletes it"
+            "a merge would lack the staged rows: `mneme table publish {name}` publishes them \
+             first, and `mneme table release {name} --staged` deletes them"
         );
         return Err(Refusal::table_state(name, "holding a staged version", remedy).into());
     }
@@ -108,23 +110,20 @@ impl<'a> Base<'a> {
         for (shard, set) in (0..).zip(&map.shards) {
             let Some(region) = set.replicas.iter().find_map(|copy| copy.region.as_ref()) else {
                 let remedy = format!("shard {shard} has no rows to merge into: import all rows");
-                return Err(
-                    Refusal::table_state(map.spec.full_name(), "incomplete", remedy).into(),
-                );
+                let name = map.spec.full_name();
+                return Err(Refusal::table_state(name, "incomplete", remedy).into());
             };
             let most = shrunk.map_or(u64::MAX, |(all, rows)| {
                 all.with_rows(rows).rows_of_shard(shard)
             });
             rows.push(region.rows.min(most));
-            let mut live = set
-                .replicas
-                .iter()
-                .filter(|copy| !map.nodes[copy.node as usize].dead);
-            has_all_copies &= live.all(|copy| copy.region.is_some());
+            let is_dead = |copy: &ReplicaEntry| map.nodes[copy.node as usize].dead;
+            let mut copies = set.replicas.iter();
+            has_all_copies &= copies.all(|copy| is_dead(copy) || copy.region.is_some());
         }
         let note = map.options.version_notes.get(&map.generation);
         let non_finite_rows = note.map_or(0, |note| note.non_finite_rows);
-        // Which of those are cut off shows only if all rows are read.
+        // Only reading all rows shows which of them the shorter version drops.
         let cuts_non_finite =
             non_finite_rows > 0 && shrunk.is_some_and(|(all, to)| to < all.rows());
         let at_nodes = has_all_copies
@@ -169,15 +168,10 @@ impl<'a> Base<'a> {
             None if self.step_slots.is_some() => self.slots(&numbers, progress)?,
             None => {
                 let mut rows = vec![0; numbers.len() * self.spec().row_bytes() as usize];
-                let options = PullOptions {
-                    deadline: Some(self.deadline),
-                    ..PullOptions::default()
-                };
+                let options = bulk::pull_options(false, Some(self.deadline));
                 let slot = |status| if status == Status::Found { 0 } else { u64::MAX };
-                keys.pull(self.table, &mut rows, &options)?
-                    .into_iter()
-                    .map(slot)
-                    .collect()
+                let statuses = keys.pull(self.table, &mut rows, &options)?;
+                statuses.into_iter().map(slot).collect()
             }
         };
         let position = |(key, slot): (u64, u64)| {
@@ -219,10 +213,7 @@ impl<'a> Base<'a> {
         }
         let stride = self.spec().row_bytes() as usize;
         let mut rows = vec![0; positions.len() * stride];
-        let options = PullOptions {
-            deadline: Some(self.deadline),
-            ..PullOptions::default()
-        };
+        let options = bulk::pull_options(false, Some(self.deadline));
         let table = self.table.without_staleness();
         keys.at(positions).pull(&table, &mut rows, &options)?;
         Ok(self.spec().schema.non_finite_rows(&rows, stride))
@@ -264,11 +255,9 @@ impl<'a> Base<'a> {
             keys,
         };
         let requests = Vec::from_iter(nodes.iter().zip(asked.into_iter().map(request)));
+        let responses = self.client.ask_nodes(&requests, self.deadline)?;
         let mut answers = Vec::new();
-        for (node, answer) in nodes
-            .iter()
-            .zip(self.client.ask_nodes(&requests, self.deadline)?)
-        {
+        for (node, answer) in nodes.iter().zip(responses) {
             match answer {
                 Ok(NodeResponse::Slots(slots)) => answers.push(slots.into_iter()),
                 Ok(_) => return Ok(Err(format!("node '{}' gave no slots", node.name()))),
@@ -278,12 +267,9 @@ impl<'a> Base<'a> {
                 Err(fault) => return Ok(Err(format!("node '{}': {fault}", node.name()))),
             }
         }
-        let slots = keys
-            .iter()
-            .map(|key| answers[node_of[self.shard_of(*key)]].next());
-        Ok(slots
-            .collect::<Option<_>>()
-            .ok_or_else(|| "a node gave too few slots".into()))
+        let slot = |key: &u64| answers[node_of[self.shard_of(*key)]].next();
+        let slots: Option<_> = keys.iter().map(slot).collect();
+        Ok(slots.ok_or_else(|| "a node gave too few slots".into()))
     }
 
     /// The steps that copy all rows, still without changes, each with its number.
@@ -370,7 +356,10 @@ impl<'a> MergedRows<'a> {
             for (at, ((entry, row), position)) in rows.zip(positions).enumerate() {
                 if deleted.contains(&entry.key) {
                     let key = batch.keys.text(at);
-                    let line = format!("key {key} has a row and is to be deleted: leave one out");
+                    let line = format!(
+                        "key {key} is among both the new rows and the keys to delete: remove it \
+                         from one of them"
+                    );
                     return Err(AdminError::Mismatch(line));
                 } else if Some(entry.key) == spec.padding_key {
                     // Its row is never read.
@@ -391,10 +380,9 @@ impl<'a> MergedRows<'a> {
         };
         let shared = &mut |now| progress.borrow_mut()(now);
         bulk::copy(&mut changes.rows, &mut sort, shared)?;
-        counts
-            .iter_mut()
-            .zip(&added_counts)
-            .for_each(|(count, more)| *count += more);
+        for (count, more) in counts.iter_mut().zip(&added_counts) {
+            *count += more;
+        }
         merged.rows = counts.iter().sum();
         let has_gap =
             last_key >= merged.rows || changes.dense_rows.is_some_and(|all| all != merged.rows);
@@ -407,6 +395,7 @@ impl<'a> MergedRows<'a> {
             )));
         }
         let has_ids = spec.key_type == mneme_proto::schema::KeyType::String;
+        let errors = changes.rows.converter.map(|own| own.conversion.errors);
         Ok(Self {
             edits: edits.last_of_each()?,
             added: added.last_of_each()?,
@@ -415,11 +404,7 @@ impl<'a> MergedRows<'a> {
                 counts,
                 id_bytes: u64::from(has_ids) * id_bytes.div_ceil(merged.rows.max(1)),
             },
-            errors: changes
-                .rows
-                .converter
-                .map(|own| own.conversion.errors)
-                .unwrap_or_default(),
+            errors: errors.unwrap_or_default(),
             source_digest: None,
             kept_non_finite: base.non_finite_rows.saturating_sub(gone_non_finite),
             added_counts,
@@ -447,7 +432,7 @@ impl<'a> MergedRows<'a> {
         Ok(())
     }
 
-    /// Has the nodes copy the base in steps of `each` slots, behind a hashed shard's added rows.
+    /// Makes the nodes copy the base in steps of `each` slots, after a hashed shard's added rows.
     fn copy_at_nodes(
         &self,
         each: u64,
@@ -507,10 +492,8 @@ impl<'a> MergedRows<'a> {
             now.done_rows += rows.len() as u64;
             bulk::gather_for_version(spec, &mut rows, &mut |batch| load.put(batch))?;
         }
-        self.base
-            .version
-            .check()
-            .map_err(|why| Refusal::conflict("the base", why).into())
+        let checked = self.base.version.check();
+        checked.map_err(|why| Refusal::conflict("the base", why).into())
     }
 }
 

@@ -1,8 +1,8 @@
 //! The one loader of sealed versions. Files, checkpoints, deltas, tables, snapshots and jobs are
 //! only its sources, so each has all its safeguards.
 //!
-//! [`NewVersion::load`] checks the version, creates its table if need be, and has the nodes hold
-//! its rows. [`publish_all`] then switches any number of tables at once (I-8). A version that does
+//! [`NewVersion::load`] checks the version, creates its table if necessary, and loads its rows into
+//! the nodes. [`publish_all`] then switches any number of tables at once (I-8). A version that does
 //! not get that far is abandoned, and a table that was created for it is dropped.
 
 mod load;
@@ -142,7 +142,7 @@ impl<'a> NewVersion<'a> {
         self.check(rows.rows(), rows.merged())
     }
 
-    /// The version that this one alone may replace.
+    /// The version that must be the published one when this version replaces it.
     fn required(&self, merged: Option<Merged>) -> Option<TableGeneration> {
         let base = merged.map(|merged| merged.base);
         base.or(self.options.if_version).map(TableGeneration)
@@ -182,19 +182,12 @@ impl<'a> NewVersion<'a> {
                 (map.spec, map.generation, before)
             }
         };
-        for required in [self.required(None), self.required(merged)]
-            .into_iter()
-            .flatten()
-        {
+        for required in self.required(None).into_iter().chain(self.required(merged)) {
             check_published(&spec, published, required)?;
         }
         report.bytes = rows * u64::from(spec.row_bytes());
-        report.warnings.extend(check_version_rows(
-            &self.name,
-            rows,
-            before,
-            self.options.min_rows,
-        )?);
+        let shrinks = check_version_rows(&self.name, rows, before, self.options.min_rows)?;
+        report.warnings.extend(shrinks);
         Ok(report)
     }
 
@@ -217,8 +210,8 @@ impl<'a> NewVersion<'a> {
         (rows > 0 || !is_whole).then_some((rows, is_whole))
     }
 
-    /// Has the nodes hold the rows, for [`publish_all`]. With `replaces_staged` it discards the
-    /// table's staged versions, as one that is to stay staged does.
+    /// Loads the rows into the nodes, for [`publish_all`]. The table's staged versions are
+    /// discarded with `replaces_staged`, and also if this version is to stay staged.
     pub(crate) fn load(
         &self,
         source: &mut dyn VersionRows,
@@ -234,7 +227,7 @@ impl<'a> NewVersion<'a> {
         if !is_fifth || self.options.is_erasure {
             origin = Origin::default();
         }
-        // A job that cannot publish must not cost the previous version.
+        // Do not release the previous version for a job that cannot publish.
         check_erasures(self.client, &origin.erasures)?;
         let mut report = self.check(rows, source.merged())?;
         let (table, from) = match &self.target {
@@ -265,7 +258,7 @@ impl<'a> NewVersion<'a> {
             report,
         };
         if loaded.report.created || loaded.table.map().options.restoring {
-            // The first readers find the table with its marks.
+            // Record the metadata now, so that the first readers see it.
             loaded.record_meaning();
         }
         let mut load = self.begin(source, &loaded.table, progress)?;
@@ -287,7 +280,7 @@ impl<'a> NewVersion<'a> {
         Ok(loaded)
     }
 
-    /// Checks that the rows fit, and has the nodes reserve their memory.
+    /// Checks that the rows fit, and reserves their memory on the nodes.
     fn begin(
         &self,
         source: &mut dyn VersionRows,
@@ -295,7 +288,7 @@ impl<'a> NewVersion<'a> {
         progress: OnProgress<'_>,
     ) -> Result<Load, AdminError> {
         let replace_previous = self.options.replace_previous;
-        // A bad row must not cost the previous version.
+        // Check all rows before the previous version is released.
         let reads_all = replace_previous && table.versions()?.previous.is_some();
         let incoming = source.incoming(&table.spec(), reads_all, progress)?;
         if reads_all && source.merged().is_some() {
@@ -333,7 +326,7 @@ impl<'a> NewVersion<'a> {
         let helps = matches!(error.refusal(), Some(Refusal::OverQuota { .. }))
             && !(self.options.replace_previous || self.options.is_erasure)
             && matches!(
-                capacity::plan_version(self.client, table, rows, true),
+                capacity::plan_version(self.client, table, rows, true, &[]),
                 Ok((_, Some(_)))
             );
         if helps {
@@ -357,9 +350,8 @@ impl<'a> NewVersion<'a> {
         let errors = load.all_errors();
         report.quantized =
             Quantized::of(&loaded.table.spec().schema, errors).filter(|_| errors.count > 0);
-        report
-            .warnings
-            .extend(non_finite_warning(load.sums.non_finite_rows));
+        let non_finite = non_finite_warning(load.sums.non_finite_rows);
+        report.warnings.extend(non_finite);
         // Anybody may publish a version once it is sealed, so its note comes first.
         let note = VersionNote {
             base: self.required(report.merged),
@@ -373,7 +365,7 @@ impl<'a> NewVersion<'a> {
             } else if let Some(base) = note.base.filter(|_| report.staged) {
                 report.warnings.push(format!(
                     "before cluster version 4, only `mneme table publish {} --if-version {base}` \
-                     notices another version",
+                     detects a version that was published in between",
                     report.full_name
                 ));
             }
@@ -393,20 +385,12 @@ impl<'a> NewVersion<'a> {
 /// Converts the error of a load that could not begin, and explains a missing `admin` grant. A load
 /// needs only `write`, but the first version needs `admin`, because it makes the table read-only.
 pub(crate) fn not_begun(error: ClientError, name: &str) -> AdminError {
-    let ends_pushes = matches!(
-        error.refusal(),
-        Some(Refusal::NotPermitted {
-            needs: Level::Admin,
-            ..
-        })
-    );
     let error = AdminError::from(error);
-    if ends_pushes {
-        error.about(format!(
-            "the first version of table '{name}' ends its pushes"
-        ))
-    } else {
-        error
+    match error.refusal() {
+        Some(Refusal::NotPermitted { needs, .. }) if *needs == Level::Admin => error.about(
+            format!("the first version of table '{name}' makes it read-only"),
+        ),
+        _ => error,
     }
 }
 

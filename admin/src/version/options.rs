@@ -55,62 +55,28 @@ impl VersionOptions {
 
 /// Writes the builder methods for the [`VersionOptions`] in the given field.
 macro_rules! version_setters {
-    ($($field:ident).+) => {
+    ($($field:ident).+) => {$crate::setters::setters! {
         /// Rounds the rows to this dtype, to nearest even. A value that overflows it is refused.
-        pub fn cast(mut self, cast: impl Into<Option<mneme_proto::schema::Dtype>>) -> Self {
-            self.$($field).+.cast = cast.into();
-            self
-        }
-
+        pub fn cast(impl Into<Option<mneme_proto::schema::Dtype>>) in $($field).+;
         /// Quantizes the rows of a sealed version. All versions of a table have the same
         /// quantization. A row with a NaN or an infinity is refused, and so is one whose scale or
         /// bias overflows.
-        pub fn quantize(
-            mut self,
-            quantize: impl Into<Option<mneme_proto::quantization::Quantization>>,
-        ) -> Self {
-            self.$($field).+.quantize = quantize.into();
-            self
-        }
-
+        pub fn quantize(impl Into<Option<mneme_proto::quantization::Quantization>>) in $($field).+;
         /// The shards of a new table, a power of two.
-        pub fn shards(mut self, shards: impl Into<Option<std::num::NonZeroU32>>) -> Self {
-            self.$($field).+.shards = shards.into();
-            self
-        }
-
+        pub fn shards(impl Into<Option<std::num::NonZeroU32>>) in $($field).+;
         /// Refuses a sealed version with fewer rows, before anything is changed.
-        pub fn min_rows(mut self, min_rows: u64) -> Self {
-            self.$($field).+.min_rows = min_rows;
-            self
-        }
-
+        pub fn min_rows(u64) in $($field).+;
         /// Publishes only if the table has this version at that moment; 0 stands for none.
-        pub fn if_version(mut self, if_version: impl Into<Option<u64>>) -> Self {
-            self.$($field).+.if_version = if_version.into();
-            self
-        }
-
+        pub fn if_version(impl Into<Option<u64>>) in $($field).+;
         /// Only stages the sealed version, for
         /// [`Table::publish`](mneme_client::blocking::Table::publish).
-        pub fn no_publish(mut self, no_publish: bool) -> Self {
-            self.$($field).+.no_publish = no_publish;
-            self
-        }
-
+        pub fn no_publish(bool) in $($field).+;
         /// First releases the version that is kept for a rollback.
-        pub fn replace_previous(mut self, replace_previous: bool) -> Self {
-            self.$($field).+.replace_previous = replace_previous;
-            self
-        }
-
+        pub fn replace_previous(bool) in $($field).+;
         /// The deadline of each step. `None` stands for
         /// [`LONG_STEP_DEADLINE`](crate::limits::LONG_STEP_DEADLINE).
-        pub fn deadline(mut self, deadline: Option<std::time::Duration>) -> Self {
-            self.$($field).+.deadline = deadline;
-            self
-        }
-    };
+        pub fn deadline(Option<std::time::Duration>) in $($field).+;
+    }};
 }
 
 pub(crate) use version_setters;

@@ -1,4 +1,4 @@
-//! What a job knows when it begins, so that it cannot undo an erasure that it overlaps.
+//! The state that a job records when it begins, so that it cannot undo a concurrent erasure.
 
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Refusal};
@@ -30,9 +30,10 @@ impl Began {
 /// Where the rows of a version come from.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Origin {
-    /// What the table records, so that an erasure of one of these names it.
+    /// The source tables. The target records them, so that an erasure of a source can name the
+    /// target.
     pub(crate) sources: Vec<Source>,
-    /// The tables beside the target whose next erasure ends the job.
+    /// The tables, other than the target, whose next erasure aborts the job.
     pub(crate) erasures: Vec<KnownErasure>,
 }
 

@@ -101,12 +101,8 @@ impl Published {
     }
 
     pub(crate) fn replaced_line(&self) -> Option<String> {
-        let rows = self.replaced_rows?;
-        Some(replaced_line(
-            &self.full_name,
-            rows,
-            self.replaced_incomplete,
-        ))
+        let line = |rows| replaced_line(&self.full_name, rows, self.replaced_incomplete);
+        self.replaced_rows.map(line)
     }
 }
 

@@ -19,7 +19,8 @@ pub(crate) struct Loaded<'a> {
     pub(super) client: &'a Client,
     pub(super) table: Table,
     pub(super) switch: Switch,
-    /// Whether it is refused if the table has got another version. Otherwise it wins, and warns.
+    /// Whether the publish fails if the table got another version meanwhile. Otherwise it replaces
+    /// that version, with a warning.
     pub(super) is_conditional: bool,
     pub(super) is_erasure: bool,
     pub(super) deadline: Duration,
@@ -58,8 +59,8 @@ impl Loaded<'_> {
         Ok(true)
     }
 
-    /// Replaces the error of a load that an erasure has ended, or of a merge whose base has
-    /// vanished under it, by that reason.
+    /// Replaces an error by its root cause, if an erasure has ended the load or a merge's base was
+    /// replaced.
     pub(super) fn explain(&mut self, error: AdminError) -> AdminError {
         if error.refusal().is_some()
             && let Err(cause @ ClientError::Refused(_)) =
@@ -91,16 +92,13 @@ impl Drop for Loaded<'_> {
             // The error that has led here matters more than a failure of this cleanup.
             let _ = self.table.abandon_load(self.switch.to);
         }
-        let is_published = self.is_held && self.table.map().generation == self.switch.to;
-        if self.report.created && is_published {
+        if !self.report.created {
+            return;
+        }
+        if self.is_held && self.table.map().generation == self.switch.to {
             // An older catalogue has published it alone, and a first version has no rollback.
             let _ = self.client.drop_table(&self.report.table);
-        } else if self.report.created
-            && matches!(
-                has_other_rows(self.client, &self.table, Some(self.switch.to)),
-                Ok(false)
-            )
-        {
+        } else if let Ok(false) = has_other_rows(self.client, &self.table, Some(self.switch.to)) {
             bulk::drop_if_unpublished(self.client, &self.report.table, &self.table);
         }
     }
@@ -146,7 +144,8 @@ pub(crate) fn publish_all(mut all: Vec<Loaded<'_>>) -> Result<Vec<Published>, Ad
     Ok(all.into_iter().map(Loaded::into_report).collect())
 }
 
-/// Publishes versions by one command. It is repeated if an unconditional one has met another.
+/// Publishes versions by one command. The command is repeated if the table of an unconditional
+/// version got another version meanwhile.
 fn switch(all: &mut [&mut Loaded<'_>]) -> Result<(), AdminError> {
     let mut tries = 1..PUBLISH_TRIES;
     loop {

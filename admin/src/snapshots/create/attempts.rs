@@ -71,7 +71,7 @@ impl Snapshot {
 }
 
 impl<'a> StagedRows<'a> {
-    /// Has the nodes write a table into a repository. Also returns a warning for each failed
+    /// Makes the nodes write a table into a repository. Also returns a warning for each failed
     /// attempt.
     pub(crate) fn take(
         client: &'a Client,
@@ -94,15 +94,12 @@ impl<'a> StagedRows<'a> {
             });
             lanes.end();
             let written = written.inspect_err(|_| drop(staging.remove()))?.concat();
-            let shards = written
-                .into_iter()
-                .flat_map(|(_, lane)| lane.shards)
-                .collect();
+            let shards = written.into_iter().flat_map(|(_, lane)| lane.shards);
             Ok(Self {
                 staging,
                 shape: StoredTable::of(&map).shape(),
                 spec: map.spec,
-                shards,
+                shards: shards.collect(),
             })
         })
     }
@@ -122,12 +119,10 @@ fn repeat<T>(
         };
         let is_repeated = !warnings.is_empty();
         let Some(pause) = pauses.next().filter(|_| is_transient(&error, is_repeated)) else {
-            let attempts = format!("attempt {} has failed too", warnings.len() + 1);
-            return Err(if is_repeated {
-                error.during(attempts)
-            } else {
-                error
-            });
+            if is_repeated {
+                return Err(error.during(format!("attempt {} has failed too", warnings.len() + 1)));
+            }
+            return Err(error);
         };
         warnings.push(warning(&error));
         wait(pause, progress)?;
@@ -142,13 +137,10 @@ fn follow(pending: PendingSnapshot, progress: OnProgress<'_>) -> Result<Created,
             is_cancelled = true;
         }
     }
-    pending.wait().map_err(|error| {
-        if is_cancelled && is_transient(&error, true) {
-            SnapshotError::Interrupted
-        } else {
-            error
-        }
-    })
+    match pending.wait() {
+        Err(error) if is_cancelled && is_transient(&error, true) => Err(SnapshotError::Interrupted),
+        outcome => outcome,
+    }
 }
 
 pub(super) fn wait(pause: Duration, progress: OnProgress<'_>) -> Result<(), SnapshotError> {

@@ -24,6 +24,7 @@ use super::parallel::{Tally, no_thread};
 use super::{Created, Place, SnapshotError, SnapshotRef, Snapshots, THREAD_NAME};
 use crate::Progress;
 use crate::limits::{ABANDON_WAIT, FULL_SNAPSHOT_EVERY, HAND_OVER_PAUSE};
+use crate::setters::setters;
 
 /// A snapshot to be taken, with the options of `mneme snapshot create`.
 #[derive(Debug, Clone)]
@@ -92,14 +93,17 @@ impl Snapshot {
         Self { since, ..self }
     }
 
-    /// Makes every so many-th snapshot since `latest` a full one, 14 by default. Deleted rows stay
-    /// in the files that incremental snapshots share, until those before a full one are deleted.
-    pub fn full_every(self, full_every: impl Into<Option<NonZeroU32>>) -> Self {
-        let full_every = full_every.into();
-        Self { full_every, ..self }
+    setters! {
+        /// Makes every Nth snapshot since `latest` a full one; N is 14 by default. Deleted rows
+        /// stay in the files that incremental snapshots share, until the snapshots before a full
+        /// one are deleted.
+        pub fn full_every(impl Into<Option<NonZeroU32>>);
+        /// The deadline of each request to a node once the points are fixed. `None` stands for
+        /// [`LONG_STEP_DEADLINE`](crate::limits::LONG_STEP_DEADLINE).
+        pub fn deadline(Option<Duration>);
     }
 
-    /// Whether `latest`, the newest snapshot, may be the base of one more.
+    /// Whether `latest`, the newest snapshot, may be the base of another incremental snapshot.
     fn continues(&self, latest: &Manifest) -> bool {
         let most = self.full_every.map_or(FULL_SNAPSHOT_EVERY, NonZeroU32::get);
         latest.own_chain().is_some_and(|chain| chain.length < most)
@@ -110,12 +114,6 @@ impl Snapshot {
     pub fn group<'a>(self, group: impl Into<Option<&'a str>>) -> Self {
         let group = group.into().map(str::to_owned);
         Self { group, ..self }
-    }
-
-    /// The deadline of each request to a node once the points are fixed. `None` stands for
-    /// [`LONG_STEP_DEADLINE`](crate::limits::LONG_STEP_DEADLINE).
-    pub fn deadline(self, deadline: Option<Duration>) -> Self {
-        Self { deadline, ..self }
     }
 
     /// Starts the snapshot, and returns once every shard has fixed its point in time. The snapshot
@@ -390,9 +388,8 @@ impl Job {
             self.snapshots.execute(PlaceRequest::Check)?;
         }
         let write = |file, bytes| {
-            self.snapshots
-                .execute(PlaceRequest::WritePart { file, bytes })
-                .map(drop)
+            let request = PlaceRequest::WritePart { file, bytes };
+            self.snapshots.execute(request).map(drop)
         };
         let manifest = match manifest.encode() {
             Err(_) if self.snapshots.takes_parts()? => manifest.encode_in_parts(write)?,
@@ -413,11 +410,8 @@ impl Job {
     /// Ends the lanes and removes the files. If that fails, the snapshot stays unfinished.
     fn abandon(&mut self) {
         self.lanes.end();
-        let _ = self
-            .snapshots
-            .clone()
-            .deadline(Some(ABANDON_WAIT))
-            .abandon(self.manifest.id);
+        let snapshots = self.snapshots.clone().deadline(Some(ABANDON_WAIT));
+        let _ = snapshots.abandon(self.manifest.id);
     }
 }
 

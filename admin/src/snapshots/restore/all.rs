@@ -1,7 +1,7 @@
 //! Chooses the snapshot to restore, and restores the catalogue from a snapshot of all tables.
 
-use mneme_client::CatalogueBackup;
 use mneme_client::blocking::Client;
+use mneme_client::{CatalogueBackup, Repository};
 use mneme_proto::snapshot::StoredFile;
 use mneme_snapshot::{Files, Manifest};
 
@@ -55,7 +55,7 @@ impl Restore {
         let why = if client.name_unless_admin().is_some() {
             return Ok((false, warnings));
         } else if !self.all {
-            "that takes --all, in a cluster that has never had a table"
+            "restoring them needs --all, and a cluster that has never had a table"
         } else if let Some(mut backup) = read_backup(snapshots, manifest)? {
             // This is refused while nodes await a rebuild, which only an operator may begin.
             let kept = keep_quotas(&client.catalogue_backup()?, &mut backup);
@@ -66,15 +66,14 @@ impl Restore {
             } else if !self.dry_run && client.fill_catalogue(backup)? {
                 let present = client.repositories()?;
                 lost.retain(|old| present.iter().all(|own| own.url != old.url));
-                warnings.extend(kept.into_iter().chain(lost.iter().map(|old| {
-                    format!(
-                        "'{}' was the name of {}, which is no repository now",
-                        old.name, old.url
-                    )
-                })));
+                warnings.extend(kept);
+                for Repository { name, url, .. } in lost {
+                    warnings.push(format!("repository '{name}' at {url} was not restored"));
+                }
                 return Ok((true, warnings));
             }
-            "this cluster has had tables; if an earlier attempt has restored them, they are there"
+            "this cluster has had tables; an earlier attempt may have restored these settings \
+             already"
         } else {
             "the snapshot has no backup of the catalogue"
         };
@@ -94,11 +93,8 @@ pub(super) fn read_backup(
         return Ok(None);
     };
     let file = snapshots.path(&StoredFile::Catalogue(manifest.id));
-    let backup = crate::backup::from_bytes(&bytes);
-    Ok(Some(backup.map_err(|cause| mneme_snapshot::Error::Io {
-        file,
-        cause,
-    })?))
+    let damaged = |cause| mneme_snapshot::Error::Io { file, cause };
+    Ok(Some(crate::backup::from_bytes(&bytes).map_err(damaged)?))
 }
 
 /// Overwrites the quotas in `backup` with the current quotas of existing tenants, which an operator

@@ -31,7 +31,7 @@ fn reserving<'a>(
 }
 
 impl Restore {
-    /// Checks that the snapshot exists and has the tables, and names it if it is just the newest.
+    /// Checks that the snapshot exists and has the tables, and resolves "the newest" to its name.
     pub(crate) fn pinned(mut self, client: &Client) -> Result<Self, SnapshotError> {
         if self.dry_run {
             let why = "the publish of a bundle has no dry run: leave that option out";
@@ -60,9 +60,8 @@ impl Restore {
             let own = into.prefix.rsplit('/').next().unwrap_or_default();
             own.split('.').next() == Some(&name.name)
         });
-        let short = reserving(bundles, spec)
-            .map(|own| own.2)
-            .or(of_same_name.map(|own| own.2));
+        let reserved = reserving(bundles, spec).map(|(.., short)| short);
+        let short = reserved.or(of_same_name.map(|(.., short)| short));
         let short = renamed.map_or(short.unwrap_or(&spec.name), String::as_str);
         let is_skipped = into.skipped.iter().any(|own| own == short);
         (!is_skipped).then(|| format!("{}.{short}", into.prefix))
@@ -92,7 +91,7 @@ impl Restore {
     }
 
     /// Whether a restore of all tables leaves one alone, because it is sealed in a version that the
-    /// snapshot has too. The time of the commit tells that from another version of the same number.
+    /// snapshot has too. The commit time distinguishes it from another version of the same number.
     pub(super) fn keeps(
         &self,
         [present, saved]: [&[BundleRecord]; 2],
@@ -113,7 +112,7 @@ impl Restore {
     }
 
     /// Restores the records of bundles, and returns warnings. The tables are complete by now, so a
-    /// failure is one of them.
+    /// failure is only a warning.
     pub(super) fn restore_bundles(
         &self,
         client: &Client,
@@ -124,13 +123,10 @@ impl Restore {
         for saved in saved {
             let name = saved.name.clone();
             let restored = restore_record(client, saved, has_catalogue || self.grants);
-            let differences = restored.unwrap_or_else(|error| {
-                vec![format!(
-                    "is incomplete, so repeat this with --replace: {error}"
-                )]
-            });
-            let named = |line: &String| format!("bundle '{name}' {line}");
-            warnings.extend(differences.iter().map(named));
+            let failed = |error| format!("is incomplete, so repeat this with --replace: {error}");
+            for line in restored.unwrap_or_else(|error| vec![failed(error)]) {
+                warnings.push(format!("bundle '{name}' {line}"));
+            }
         }
         warnings
     }
@@ -168,17 +164,16 @@ fn restore_record(
             client.edit_bundle(&name, BundleEdit::Grant { principal, level })?;
         }
     }
-    let lacking = saved
-        .versions
-        .keys()
-        .filter(|own| !now.versions.contains_key(own));
+    let versions = saved.versions.keys();
+    let lacking = versions.filter(|own| !now.versions.contains_key(own));
     let lacking =
         lacking.map(|number| format!("lacks version {number}, whose tables are incomplete"));
     let labels = saved.labels.iter();
     let moved = labels.filter(|(label, number)| now.labels.get(*label) != Some(number));
     let moved = moved.map(|(label, number)| {
         format!(
-            "had the label {label} at {number}, and has not now: see `mneme bundle describe {name}`"
+            "has the label {label} at {number} in the snapshot, but not in the cluster: see `mneme \
+             bundle describe {name}`"
         )
     });
     Ok(lacking.chain(moved).collect())

@@ -84,10 +84,8 @@ impl Restore {
         let mut warnings = Vec::new();
         let mut listed = BTreeMap::<_, Vec<_>>::new();
         for table in client.list_tables()? {
-            listed
-                .entry(name_of(&table.spec))
-                .or_default()
-                .push(table.table);
+            let name = name_of(&table.spec);
+            listed.entry(name).or_default().push(table.table);
         }
         for target in targets {
             let specs = [&target.spec, &target.stored.spec];

@@ -23,10 +23,11 @@ use mneme_snapshot::{Files, Index, Row, StoredTable, group_of, read_rows};
 
 use super::target::Target;
 use crate::bulk::{self, Batch};
+use crate::error::table_conflict;
 use crate::incomplete::Mark;
-use crate::limits::{SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
+use crate::limits::SNAPSHOT_REQUESTS_PER_NODE;
 use crate::progress::OnProgress;
-use crate::snapshots::parallel::Tally;
+use crate::snapshots::parallel::{Tally, threads_for};
 use crate::snapshots::stored::ask;
 use crate::snapshots::{SnapshotError, Snapshots};
 
@@ -44,7 +45,7 @@ pub(super) struct Filler<'a> {
 pub(super) struct Found {
     /// The errors of the rows that they have quantized.
     pub(super) errors: Errors,
-    /// Those of one copy of each shard.
+    /// The sums over one copy of each shard.
     pub(super) sums: BTreeMap<ShardIndex, RowSums>,
 }
 
@@ -110,16 +111,9 @@ impl Filler<'_> {
         }
         if self.snapshots.directory().is_none() && target.foreign_steps.is_none() {
             let (_, nodes) = table.serving_nodes()?;
-            return self
-                .read_at_nodes(
-                    source,
-                    table,
-                    TableGeneration(0),
-                    Some(target.mark),
-                    &nodes,
-                    progress,
-                )
-                .map(drop);
+            let mark = Some(target.mark);
+            self.read_at_nodes(source, table, TableGeneration(0), mark, &nodes, progress)?;
+            return Ok(());
         }
         let shape = target.stored.shape();
         let with_state = shape.record_bytes() > table.spec().row_bytes() as usize;
@@ -155,8 +149,8 @@ impl Filler<'_> {
         Ok(counts)
     }
 
-    /// Has the keys counted where the files are. `with_rows` also checks that all rows are intact
-    /// and fit.
+    /// Counts the keys on the hosts that read the files. `with_rows` also checks that all rows are
+    /// intact and fit.
     pub(super) fn survey(
         &self,
         source: Source<'_>,
@@ -164,32 +158,26 @@ impl Filler<'_> {
         with_rows: bool,
         progress: OnProgress<'_>,
     ) -> Result<Vec<u64>, SnapshotError> {
-        let threads =
-            (self.snapshots.executors() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
-        let found = self.tally.run(
-            source.shards,
-            threads,
-            self.tally.shown(progress),
-            |shard| {
-                let asked = Survey {
-                    shard: shard.clone(),
-                    shape: source.shape,
-                    shards: to.dense_layout().map_or(to.shards, |_| 1),
-                    schemas: with_rows.then(|| (source.spec.schema.clone(), to.schema.clone())),
-                };
-                match self.snapshots.execute_at(
-                    shard.shard.0 as usize,
-                    PlaceRequest::Survey(asked.clone().into()),
-                ) {
-                    Ok(PlaceResponse::Counts(counts)) => Ok(counts),
-                    Ok(_) => Err(SnapshotError::unexpected(self.snapshots.place())),
-                    Err(error) if matches!(error.refusal(), Some(Refusal::Version { .. })) => {
-                        mneme_snapshot::survey(self.snapshots, asked)
-                    }
-                    Err(error) => Err(error),
+        let count = |shard: &StoredShard| {
+            let asked = Survey {
+                shard: shard.clone(),
+                shape: source.shape,
+                shards: to.dense_layout().map_or(to.shards, |_| 1),
+                schemas: with_rows.then(|| (source.spec.schema.clone(), to.schema.clone())),
+            };
+            let request = PlaceRequest::Survey(asked.clone().into());
+            match self.snapshots.execute_at(shard.shard.0 as usize, request) {
+                Ok(PlaceResponse::Counts(counts)) => Ok(counts),
+                Ok(_) => Err(SnapshotError::unexpected(self.snapshots.place())),
+                Err(error) if matches!(error.refusal(), Some(Refusal::Version { .. })) => {
+                    mneme_snapshot::survey(self.snapshots, asked)
                 }
-            },
-        )?;
+                Err(error) => Err(error),
+            }
+        };
+        let threads = threads_for(self.snapshots.executors());
+        let shown = self.tally.shown(progress);
+        let found = self.tally.run(source.shards, threads, shown, count)?;
         let mut counts = vec![0; to.shards as usize];
         for (shard, rows) in found.concat() {
             counts[shard as usize] += rows;
@@ -255,7 +243,7 @@ impl Filler<'_> {
         }
         // Every node's first task comes before any node's second one.
         tasks.shared_sort_by_key(|(turn, _)| *turn);
-        let threads = (nodes.len() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
+        let threads = threads_for(nodes.len());
         let shown = self.tally.shown(progress);
         let work = |(_, task): &(usize, Task<'_>)| self.run_task(task);
         self.tally.run(&tasks, threads, shown, work)?;
@@ -336,16 +324,14 @@ impl Filler<'_> {
                 self.tally.add(after.saturating_sub(before))?;
                 counts = rows;
                 found().errors += errors;
-                all_sums
-                    .iter_mut()
-                    .zip(sums)
-                    .for_each(|(all, more)| *all += more);
+                for (all, more) in all_sums.iter_mut().zip(sums) {
+                    *all += more;
+                }
                 next = next_chunk;
             }
         }
-        found()
-            .sums
-            .extend(task.targets.iter().copied().zip(all_sums));
+        let shard_sums = task.targets.iter().copied().zip(all_sums);
+        found().sums.extend(shard_sums);
         Ok(())
     }
 }
@@ -371,9 +357,6 @@ pub(super) fn check_rows(
     if found == wanted || target.spec.dense_layout().is_some() {
         return Ok(None);
     }
-    Err(Refusal::conflict(
-        format!("table '{}'", target.spec.full_name()),
-        format!("it has {found} rows, and the snapshot {wanted}: stop its writers first"),
-    )
-    .into())
+    let why = format!("it has {found} rows, and the snapshot {wanted}: stop its writers first");
+    Err(table_conflict(&target.spec, why).into())
 }

@@ -1,6 +1,7 @@
 //! The grants that a snapshot of all tables has for the tables that are restored from it.
 
 use mneme_client::blocking::Client;
+use mneme_proto::grant::Grant;
 use mneme_snapshot::Manifest;
 
 use super::Restore;
@@ -9,7 +10,8 @@ use super::target::Target;
 use crate::snapshots::{SnapshotError, Snapshots};
 
 impl Restore {
-    /// Notes the grants of each target that is to get them, or to be warned of their lack.
+    /// Stores the snapshot's grants in each target that will get them, or will get a warning that
+    /// they are missing.
     pub(super) fn find_grants(
         &self,
         client: &Client,
@@ -33,10 +35,9 @@ impl Restore {
             Ok(None) | Err(_) if !self.grants => return Ok(()),
             Err(error) => return Err(error),
             Ok(None) => {
-                return Err(SnapshotError::Options(
-                    "--grants needs the role admin, and a snapshot that an admin took with --all"
-                        .into(),
-                ));
+                let why =
+                    "--grants needs the role admin, and a snapshot that an admin took with --all";
+                return Err(SnapshotError::Options(why.into()));
             }
         };
         for target in targets.iter_mut().filter(|target| is_wanted(target)) {
@@ -50,7 +51,8 @@ impl Restore {
 }
 
 impl Target<'_> {
-    /// Makes the noted grants that the table lacks if `applies`, and otherwise warns of them.
+    /// With `applies`, gives the table the stored grants that it lacks. Otherwise warns that they
+    /// are missing.
     pub(super) fn restore_grants(
         &mut self,
         client: &Client,
@@ -65,10 +67,8 @@ impl Target<'_> {
         for grant in std::mem::take(&mut self.grants) {
             let (principal, level) = (&grant.principal, grant.level);
             let command = format!("`mneme grant {name} {principal} {level}`");
-            if present
-                .iter()
-                .any(|own| own.principal == *principal && own.level >= level)
-            {
+            let covers = |own: &Grant| own.principal == *principal && own.level >= level;
+            if present.iter().any(covers) {
                 continue;
             } else if !applies {
                 commands.push(command);

@@ -183,13 +183,12 @@ impl Restore {
             let mut mutable = targets.iter().filter(|target| !target.is_sealed);
             mutable.try_for_each(|target| target.complete(client))?;
         }
-        let erased = self.find_erasures(client, manifest.created_ms, &mut targets, false);
-        let unknown = |error| {
-            vec![format!(
+        match self.find_erasures(client, manifest.created_ms, &mut targets, false) {
+            Ok(erased) => warnings.extend(erased),
+            Err(error) => warnings.push(format!(
                 "the snapshot may be older than an erasure: {error}"
-            )]
-        };
-        warnings.extend(erased.unwrap_or_else(unknown));
+            )),
+        }
         let table = |target: &Target<'_>| RestoredTable {
             table: target.name.clone(),
             tenant: target.spec.tenant.clone(),
@@ -284,9 +283,8 @@ impl Restore {
                 target.warnings.extend(uncounted);
                 // The table is new or was emptied, and removes no row until it is complete.
                 target.warnings.extend(Removals::after(0).warnings(&table));
-                target
-                    .warnings
-                    .extend(target.meaning().record(client, &table));
+                let unrecorded = target.meaning().record(client, &table);
+                target.warnings.extend(unrecorded);
                 continue;
             }
             if !self.version.no_publish {
@@ -310,7 +308,7 @@ impl Restore {
                 capacity::await_heartbeats(client)?;
             }
         }
-        // The catalogue checks those of the sealed versions.
+        // For sealed versions, the catalogue checks the erasures.
         loader::check_erasures(client, &erasures)?;
         publish(client, loaded)
     }
@@ -324,12 +322,8 @@ impl Restore {
     ) -> Result<Vec<Target<'a>>, SnapshotError> {
         let refuse = |why: String| Err(SnapshotError::Options(why));
         let named = |stored: &StoredTable| self.tables.iter().find(|name| stored.is_named(name));
-        let chosen = Vec::from_iter(
-            manifest
-                .tables
-                .iter()
-                .filter(|t| self.tables.is_empty() || named(t).is_some()),
-        );
+        let mut chosen = Vec::from_iter(&manifest.tables);
+        chosen.retain(|stored| self.tables.is_empty() || named(stored).is_some());
         let is_chosen = |name: &String| chosen.iter().any(|stored| stored.is_named(name));
         let version = &self.version;
         if version.replace_previous && !self.replace {
@@ -444,25 +438,20 @@ fn publish(
     loaded: Vec<(&mut Target<'_>, Loaded<'_>)>,
 ) -> Result<(), SnapshotError> {
     let (mut targets, versions): (Vec<_>, Vec<_>) = loaded.into_iter().unzip();
-    // A new table is unreadable without a version, so the publish alone decides about all of them.
-    // It is completed before, so that no kill leaves it served without its protection.
+    // A new table is unreadable without a version, so the publish alone makes all of them visible.
+    // Complete each table first, so that a killed restore never leaves one served without its
+    // protection.
     let mut new = targets.iter().filter(|target| target.has_no_rows());
     new.try_for_each(|target| target.complete(client))?;
     let published = loader::publish_all(versions);
-    if !published
-        .as_ref()
-        .is_err_and(|error| error.refusal().is_some())
-    {
-        targets
-            .iter_mut()
-            .for_each(|target| target.is_touched = true);
+    // Unless the catalogue has refused, the versions may be published.
+    if !matches!(&published, Err(error) if error.refusal().is_some()) {
+        targets.iter_mut().for_each(|own| own.is_touched = true);
     }
     for (target, version) in targets.iter_mut().zip(published?) {
         target.version = Some(version);
     }
-    targets
-        .iter()
-        .try_for_each(|target| target.complete(client))
+    targets.iter().try_for_each(|own| own.complete(client))
 }
 
 /// Whether the client may create tables in a tenant.

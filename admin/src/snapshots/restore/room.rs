@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use mneme_client::blocking::Client;
-use mneme_client::{ClientError, Refusal};
+use mneme_client::{ClientError, NodeStatus, Refusal};
 use mneme_host::sort::SharedSort;
 use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::schema::{TableSpec, TierChoice};
@@ -31,21 +31,16 @@ pub(super) fn check_room_by_turns(
     snapshot: &str,
     targets: &mut [Target<'_>],
 ) -> Result<(), SnapshotError> {
-    let mut sealed = Vec::from_iter(
-        targets
-            .iter_mut()
-            .filter(|own| own.is_sealed && !own.replace_previous),
-    );
-    sealed.retain(|target| target.existing.is_some());
+    let mut sealed = Vec::from_iter(targets.iter_mut());
+    sealed.retain(|own| own.is_sealed && !own.replace_previous && own.existing.is_some());
     sealed.shared_sort_by_key(|target| target.copy_bytes());
     sealed.pop();
     for target in sealed {
         let table = target.existing.as_ref().expect("the others were left out");
         if let Some(previous) = table.versions()?.previous {
             let cost = capacity::quota_cost(&table.map(), true);
-            let freed = cost
-                .rows_of_version(&target.spec, &previous)
-                .saturating_mul(cost.row_bytes);
+            let rows = cost.rows_of_version(&target.spec, &previous);
+            let freed = rows.saturating_mul(cost.row_bytes);
             target.quota_bytes = target.quota_bytes.saturating_sub(freed);
             target.growth.free(&previous);
             let bytes: u64 = previous.replicas.iter().map(|copy| copy.region.bytes).sum();
@@ -59,9 +54,8 @@ pub(super) fn check_room_by_turns(
 fn check_quotas(client: &Client, targets: &[Target<'_>]) -> Result<(), ClientError> {
     let mut tenants = BTreeMap::<&str, (&str, u64)>::new();
     for target in targets {
-        let (_, bytes) = tenants
-            .entry(&target.spec.tenant)
-            .or_insert((&target.name, 0));
+        let tenant = tenants.entry(&target.spec.tenant);
+        let (_, bytes) = tenant.or_insert((&target.name, 0));
         *bytes = bytes.saturating_add(target.quota_bytes);
     }
     (tenants.into_values()).try_for_each(|(table, bytes)| client.check_quota(table, bytes))
@@ -85,14 +79,8 @@ fn check_new(client: &Client, snapshot: &str, target: &Target<'_>) -> Result<(),
     if target.existing.is_none() {
         let what = format!("table '{}' of {snapshot}", target.stored.spec.full_name());
         let table = (target.spec.clone(), target.copies);
-        check_cluster(
-            client,
-            &what,
-            table,
-            target.stored.rows(),
-            target.is_sealed,
-            0,
-        )?;
+        let rows = target.stored.rows();
+        check_cluster(client, &what, table, rows, target.is_sealed, 0)?;
     }
     Ok(())
 }
@@ -129,10 +117,11 @@ fn check_memory(
     Ok(())
 }
 
-/// Keeps a restore from outrunning the heartbeats, by whose free bytes the catalogue places shards.
+/// Paces a restore's table creations: the catalogue places shards by the free bytes in the last
+/// heartbeats.
 #[derive(Default)]
 pub(super) struct Room {
-    /// The bytes that even the fullest node takes; `None` before the first table.
+    /// The bytes that still fit on the fullest node; `None` before the first table.
     spare_bytes: Option<u64>,
 }
 
@@ -145,19 +134,12 @@ impl Room {
             let waited = begun.elapsed();
             let mut nodes = client.status()?.nodes;
             nodes.retain(|node| node.alive);
-            if is_first
-                || nodes
-                    .iter()
-                    .all(|node| u128::from(node.silent_ms) < waited.as_millis())
-            {
-                let memory = nodes
-                    .iter()
-                    .flat_map(|node| &node.pools)
-                    .map(|pool| pool.limit_bytes.saturating_sub(pool.used_bytes));
-                let disks = nodes
-                    .iter()
-                    .flat_map(|node| &node.disk)
-                    .map(|disk| disk.free_bytes);
+            let is_fresh = |node: &NodeStatus| u128::from(node.silent_ms) < waited.as_millis();
+            if is_first || nodes.iter().all(is_fresh) {
+                let pools = nodes.iter().flat_map(|node| &node.pools);
+                let memory = pools.map(|pool| pool.limit_bytes.saturating_sub(pool.used_bytes));
+                let disks = nodes.iter().flat_map(|node| &node.disk);
+                let disks = disks.map(|disk| disk.free_bytes);
                 // Half is left for keys, indexes and rounding.
                 self.spare_bytes = memory.chain(disks).min().map(|free| free / 2);
                 break;

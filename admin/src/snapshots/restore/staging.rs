@@ -1,7 +1,7 @@
 //! A snapshot that only carries a version's rows to the nodes.
 //!
-//! It never gets a manifest. It is thus no backup: no restore chooses it, no `prune` counts it, and
-//! its creator removes it with the grant `write`.
+//! It never gets a manifest. It is thus not a backup: no restore chooses it, no `prune` counts it,
+//! and its creator removes it with the grant `write`.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ pub(crate) enum Earlier {
 }
 
 impl<'a> Staging<'a> {
-    /// Announces a new one.
+    /// Begins a new staging snapshot.
     pub(crate) fn begin(
         client: &'a Client,
         repository: &str,
@@ -77,21 +77,18 @@ impl<'a> Staging<'a> {
         Ok(staging)
     }
 
-    /// Reaches one through the nodes that are alive now.
+    /// Opens an existing staging snapshot through the nodes that are alive now.
     pub(crate) fn open(
         client: &'a Client,
         repository: &str,
         id: SnapshotId,
         deadline: Option<Duration>,
     ) -> Result<Self, SnapshotError> {
-        if client
-            .repositories()?
-            .iter()
-            .all(|known| known.name != repository)
-        {
+        let known = client.repositories()?;
+        if known.iter().all(|known| known.name != repository) {
             return Err(SnapshotError::Options(format!(
-                "--through: '{repository}' is no repository that this client may use: see `mneme \
-                 repository list`"
+                "--through: '{repository}' is not a repository that this client may use: see \
+                 `mneme repository list`"
             )));
         }
         let snapshots =
@@ -108,13 +105,10 @@ impl<'a> Staging<'a> {
         format!("{STAGING}{}", self.id)
     }
 
-    /// Whether it has been neither removed nor pruned.
+    /// Whether the snapshot has been neither removed nor pruned.
     pub(crate) fn exists(&self) -> Result<bool, SnapshotError> {
-        Ok(self
-            .snapshots
-            .list()?
-            .iter()
-            .any(|info| info.name == self.name()))
+        let listed = self.snapshots.list()?;
+        Ok(listed.iter().any(|info| info.name == self.name()))
     }
 
     /// Removes all its files, also those of failed writers.
@@ -168,7 +162,7 @@ impl<'a> Staging<'a> {
     /// Makes `load` the only one that may publish these rows.
     pub(crate) fn claim(&self, table: &Table, load: TableGeneration) -> Result<(), SnapshotError> {
         let Earlier::Unpublished(file) = self.settle(table)? else {
-            return Err(Refusal::conflict("the commit", "another one has succeeded").into());
+            return Err(Refusal::conflict("the commit", "another commit has succeeded").into());
         };
         let attempt = Attempt {
             table: table.id(),
@@ -177,9 +171,8 @@ impl<'a> Staging<'a> {
         };
         let bytes = serde_json::to_vec(&attempt).expect("numbers are JSON");
         // No file is replaced, so this fails if another commit has come in between.
-        self.snapshots
-            .execute(PlaceRequest::WritePart { file, bytes })
-            .map(drop)
+        let request = PlaceRequest::WritePart { file, bytes };
+        self.snapshots.execute(request).map(drop)
     }
 }
 

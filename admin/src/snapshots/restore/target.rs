@@ -22,6 +22,7 @@ use mneme_snapshot::{StoredTable, group_of};
 use super::Restore;
 use crate::bulk::{ForeignSteps, elements, quantize_remedy};
 use crate::capacity::{self, Growth};
+use crate::engram::other_rule;
 use crate::incomplete::{Mark, check_name, option, shrink_warning};
 use crate::limits::{LAST_USE_WAIT, SERVED_PULLS_PER_S};
 use crate::snapshots::SnapshotError;
@@ -40,7 +41,7 @@ pub(super) struct Target<'a> {
     pub(super) began: Began,
     /// The tables whose next erasure ends the restore.
     pub(super) erasures: Vec<KnownErasure>,
-    /// Its new version, once the nodes hold that.
+    /// The table's new version, once it is loaded on the nodes.
     pub(super) loaded: Option<TableGeneration>,
     /// The report on its sealed version, once that is published or staged.
     pub(super) version: Option<Published>,
@@ -58,7 +59,7 @@ pub(super) struct Target<'a> {
     was_empty: bool,
     /// Whether the optimizer state is left out of a mutable table.
     pub(super) rows_only: bool,
-    /// Where the snapshot may have counts of updates, and the table has step numbers.
+    /// Set if the snapshot's state may hold update counts where the table expects step numbers.
     pub(super) foreign_steps: Option<ForeignSteps>,
     options: CreateOptions,
     pub(super) copies: u32,
@@ -72,7 +73,8 @@ pub(super) struct Target<'a> {
     /// What the restore adds to the use of its tenant's quota.
     pub(super) quota_bytes: u64,
     pub(super) mark: Mark,
-    /// Whether its version stays staged beside other rows, whose mark is another command's.
+    /// Whether the version stays staged beside existing rows, so that the table's mark belongs to
+    /// another command.
     leaves_mark: bool,
 }
 
@@ -88,22 +90,17 @@ impl<'a> Target<'a> {
         name: &str,
         tables: &[TableSummary],
     ) -> Result<Self, SnapshotError> {
+        let version = restore.version_of(stored);
+        let tier = restore.tier.or(stored.on_disk.then_some(TierChoice::Disk));
         let mut spec = TableSpec {
             name: name.to_owned(),
             tenant: client.config().tenant.clone(),
-            shards: restore
-                .version
-                .shards
-                .map_or(stored.spec.shards, Into::into),
-            tier: restore
-                .tier
-                .or(stored.on_disk.then_some(TierChoice::Disk))
-                .unwrap_or(stored.spec.tier),
+            shards: version.shards.map_or(stored.spec.shards, Into::into),
+            tier: tier.unwrap_or(stored.spec.tier),
             ..stored.spec.clone()
         }
         .with_name_split();
         let origin = format!("table '{}' of the snapshot", stored.spec.full_name());
-        let version = restore.version_of(stored);
         spec.schema = version.schema_of(&stored.spec.schema, &origin)?;
         if spec.schema != stored.spec.schema {
             // These belong to the rows that were trained.
@@ -219,7 +216,8 @@ impl<'a> Target<'a> {
         if !self.is_sealed && self.spec.kind != found.spec.kind {
             self.spec.kind = found.spec.kind;
             self.warnings.push(format!(
-                "table '{}' is longer than the snapshot's {} rows, and has drawn the others anew",
+                "table '{}' is longer than the snapshot's {} rows: its other rows were initialized \
+                 again",
                 self.spec.full_name(),
                 self.stored.rows()
             ));
@@ -263,15 +261,14 @@ impl<'a> Target<'a> {
         self.is_first_fill = table.map().options.restoring;
         if !self.is_sealed && is_being_read(client, &table)? {
             self.warnings.push(format!(
-                "table '{}' is being read, and those pulls fail while it is restored: resume \
-                 beside it, in a bundle's new version, as `mneme bundle publish --mutable` does",
+                "table '{}' is being read, and those pulls fail while it is restored: to avoid \
+                 that, restore into a new version of a bundle with `mneme bundle publish \
+                 --mutable`",
                 self.spec.full_name()
             ));
         }
-        self.warnings.extend(crate::engram::other_rule(
-            &table.map(),
-            self.stored.pad_ends_text,
-        ));
+        let other_rule = other_rule(&table.map(), self.stored.pad_ends_text);
+        self.warnings.extend(other_rule);
         self.existing = Some(table);
         Ok(())
     }
@@ -317,25 +314,17 @@ impl<'a> Target<'a> {
                           training, drop the table or restore with --as NAME";
             return refuse("sealed", remedy.into());
         }
+        let shards = restore.version.shards;
+        let tier = options.tier_of(&found.spec);
+        let copies = options.copies();
         let kept = [
             (
                 "shards",
-                restore
-                    .version
-                    .shards
-                    .is_some_and(|n| n.get() != found.spec.shards),
+                shards.is_some_and(|n| n.get() != found.spec.shards),
             ),
-            (
-                "replicas",
-                restore.replicas.is_some_and(|n| n != options.copies()),
-            ),
+            ("replicas", restore.replicas.is_some_and(|n| n != copies)),
             ("nodes", restore.nodes.is_some_and(|n| n != options.nodes)),
-            (
-                "tier",
-                restore
-                    .tier
-                    .is_some_and(|tier| tier != options.tier_of(&found.spec)),
-            ),
+            ("tier", restore.tier.is_some_and(|wanted| wanted != tier)),
         ];
         let why = match (first_of(&kept), first_of(&self.differences(&found.spec))) {
             (Some(option), _) => format!("keeps its {option}: leave --{option} out, or drop it"),
@@ -363,13 +352,13 @@ impl<'a> Target<'a> {
     fn conversion_for(&self, table: &RowSchema) -> Option<String> {
         let own = &self.spec.schema;
         let is_possible = self.is_sealed && own.decoded().is_float() && own.dim() == table.dim();
-        let cast = table
-            .dtype()
-            .filter(|to| to.is_float() && own.dtype() != Some(*to));
-        let remedy = cast.map(|to| format!("give --cast {to}"));
-        remedy
-            .or_else(|| quantize_remedy(table, own))
-            .filter(|_| is_possible)
+        let remedy = match table.dtype() {
+            Some(to) if to.is_float() && own.dtype() != Some(to) => {
+                Some(format!("give --cast {to}"))
+            }
+            _ => quantize_remedy(table, own),
+        };
+        remedy.filter(|_| is_possible)
     }
 
     /// The origin of its sealed version.
@@ -435,21 +424,17 @@ impl<'a> Target<'a> {
         let is_same = own.optimizer == optimizer
             || own.optimizer == optimizer.unmarked() && own.state_bytes() == found.state_bytes();
         let fits = is_same || is_older || self.gives_optimizer_to(found);
+        let default_bits = |of: &TableSpec| of.default_value.to_bits();
+        // A hashed table keeps initializing new rows after the restore.
+        let creates_rows = has_state && own.kind == TableKind::Hashed;
         [
             ("columns or keys", rows(own) != rows(found)),
             ("number of rows", trains && is_shorter),
             ("padding key", own.padding_key != found.padding_key),
-            (
-                "default value",
-                own.default_value.to_bits() != found.default_value.to_bits(),
-            ),
+            ("default value", default_bits(own) != default_bits(found)),
             ("Engram layers", own.engram != found.engram),
             ("optimizer", has_state && !fits),
-            // A hashed table goes on to create rows.
-            (
-                "initializer",
-                has_state && own.kind == TableKind::Hashed && own.init != found.init,
-            ),
+            ("initializer", creates_rows && own.init != found.init),
             ("rounding", has_state && own.rounding != found.rounding),
             ("master copy", has_state && own.master != found.master),
         ]
@@ -511,7 +496,7 @@ impl<'a> Target<'a> {
         if !self.is_sealed {
             return capacity::for_replacement(client, table, &incoming);
         }
-        let plan = capacity::plan_version(client, table, &incoming, self.replace_previous);
+        let plan = capacity::plan_version(client, table, &incoming, self.replace_previous, &[]);
         plan.map(|(more, _)| more)
     }
 
@@ -568,7 +553,7 @@ impl<'a> Target<'a> {
         Ok(table)
     }
 
-    /// Whether the table waits for its first version. Protection does not keep that from it.
+    /// Whether the table waits for its first version, which even a protected table may get.
     pub(super) fn has_no_rows(&self) -> bool {
         let mut own = self.created.iter().chain(&self.existing);
         own.any(|table| table.state() == TableState::Loading)
@@ -640,29 +625,19 @@ fn is_being_read(client: &Client, table: &Table) -> Result<bool, ClientError> {
 }
 
 fn first_of(checks: &[(&'static str, bool)]) -> Option<&'static str> {
-    checks
-        .iter()
-        .find(|(_, holds)| *holds)
-        .map(|(what, _)| *what)
+    let mut checks = checks.iter();
+    checks.find_map(|(what, holds)| holds.then_some(*what))
 }
 
 /// Drops the tables that a failed restore has created, unless it has published a version. Returns a
 /// message about what remains.
 pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
     let has_switched = |target: &&Target<'_>| {
-        let is_served = |loaded| {
-            client
-                .table(&target.name)
-                .is_ok_and(|own| own.map().generation == loaded)
-        };
-        target.loaded.is_some_and(is_served)
+        let served = || client.table(&target.name).map(|own| own.map().generation);
+        target.loaded.is_some() && served().ok() == target.loaded
     };
-    let switched = Vec::from_iter(
-        targets
-            .iter()
-            .filter(has_switched)
-            .map(|own| own.spec.full_name()),
-    );
+    let switched = targets.iter().filter(has_switched);
+    let switched = Vec::from_iter(switched.map(|own| own.spec.full_name()));
     if !switched.is_empty() {
         return format!(
             "the restore has published '{}' but is incomplete, repeat it with --replace",

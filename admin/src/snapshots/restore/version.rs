@@ -84,20 +84,15 @@ impl RowSource<AdminError> for StoredRows<'_> {
 
     fn send_to(&mut self, sink: RowSink<'_, AdminError>) -> Result<(), AdminError> {
         let Source { shape, shards, .. } = self.source;
+        let snapshots = self.filler.snapshots;
         for shard in shards {
-            let index = Index::read(self.filler.snapshots, shard)?;
+            let index = Index::read(snapshots, shard)?;
             for chunk in 0..index.chunks() {
                 let mut sent = Ok(());
-                read_rows(
-                    self.filler.snapshots,
-                    &index,
-                    shape,
-                    chunk..chunk + 1,
-                    |rows| {
-                        sent = sink(&Batch::gather(rows, shape.row_bytes as usize, None));
-                        Ok(())
-                    },
-                )?;
+                read_rows(snapshots, &index, shape, chunk..chunk + 1, |rows| {
+                    sent = sink(&Batch::gather(rows, shape.row_bytes as usize, None));
+                    Ok(())
+                })?;
                 sent?;
             }
         }

@@ -23,12 +23,13 @@ use mneme_snapshot::Coverage;
 
 use super::{Job, Snapshot};
 use crate::progress::OnProgress;
+use crate::setters::setters;
 use crate::snapshots::parallel::Tally;
 use crate::snapshots::{CreatedAll, Place, SnapshotError, Snapshots};
 use rounds::Rounds;
 
 const NO_CATALOGUE_YET: &str = "the catalogue is not in the snapshot, and the ages of snapshots \
-                                are not recorded, before `mneme cluster finalize`";
+                                are not recorded, until you run `mneme cluster finalize`";
 
 const NO_BUNDLES: &str = "only the snapshot of an admin has the versions and labels of bundles: \
                           after a restore of this one, run `mneme bundle commit --adopt`";
@@ -75,29 +76,20 @@ impl SnapshotAll {
         Self { options, ..self }
     }
 
-    /// How often `latest` gives a full snapshot: see [`Snapshot::full_every`].
-    pub fn full_every(self, full_every: impl Into<Option<NonZeroU32>>) -> Self {
-        let options = self.options.full_every(full_every);
-        Self { options, ..self }
-    }
-
     /// Gives this Unix group access to the directory before writing: see [`Snapshots::share`].
     pub fn group<'a>(self, group: impl Into<Option<&'a str>>) -> Self {
         let options = self.options.group(group);
         Self { options, ..self }
     }
 
-    /// The deadline of each request to a node: see [`Snapshot::deadline`].
-    pub fn deadline(self, deadline: Option<Duration>) -> Self {
-        let options = self.options.deadline(deadline);
-        Self { options, ..self }
-    }
-
-    /// Verifies the snapshot, and then deletes all but the newest `keep` of the caller's snapshots
-    /// of all tables of this cluster. Other snapshots in the place stay.
-    pub fn keep(self, keep: impl Into<Option<NonZeroU32>>) -> Self {
-        let keep = keep.into();
-        Self { keep, ..self }
+    setters! {
+        /// How often `latest` gives a full snapshot: see [`Snapshot::full_every`].
+        pub fn full_every(impl Into<Option<NonZeroU32>>) in options;
+        /// The deadline of each request to a node: see [`Snapshot::deadline`].
+        pub fn deadline(Option<Duration>) in options;
+        /// Verifies the snapshot, and then deletes all but the newest `keep` of the caller's
+        /// snapshots of all tables of this cluster. Other snapshots in the place stay.
+        pub fn keep(impl Into<Option<NonZeroU32>>);
     }
 
     /// Takes the snapshot, and waits until it is complete.
@@ -135,12 +127,9 @@ impl SnapshotAll {
                 Err(error) => report.faults.push(format!("the pruning failed: {error}")),
             }
         }
-        let stage = BackupStage::Complete(taken.left_out);
-        client.note_snapshot(
-            began,
-            taken.tables,
-            report.faults.is_empty().then_some(stage),
-        );
+        let is_complete = report.faults.is_empty();
+        let stage = is_complete.then_some(BackupStage::Complete(taken.left_out));
+        client.note_snapshot(began, taken.tables, stage);
         if report.left_out.is_empty() && report.faults.is_empty() {
             Ok(report)
         } else {
@@ -168,7 +157,8 @@ impl SnapshotAll {
         snapshots.delete(std::slice::from_ref(&created.name))?;
         let again = full.take(client, progress)?;
         let mut again = full.verified(client, again, progress)?;
-        let warning = format!("it was taken again in full, because it failed to verify: {error}");
+        let warning =
+            format!("the snapshot was taken again in full, because it failed to verify: {error}");
         again.report.created.warnings.push(warning);
         Ok(again)
     }
@@ -178,10 +168,8 @@ impl SnapshotAll {
         let options = &self.options;
         let snapshots = options.open(client)?;
         // The backup comes first, so that the list has the tables of all versions that it names.
-        let backup = client
-            .name_unless_admin()
-            .is_none()
-            .then(|| catalogue_backup(client));
+        let is_admin = client.name_unless_admin().is_none();
+        let backup = is_admin.then(|| catalogue_backup(client));
         let mut status = client.status()?;
         let bundles = client.bundle_records()?.bundles;
         let is_skipped = |table: &mut TableSummary| is_uncommitted(&bundles, &table.spec);
@@ -208,13 +196,13 @@ impl SnapshotAll {
         if backup.is_none() && !bundles.is_empty() {
             job.warnings.push(NO_BUNDLES.into());
         }
-        let trained = skipped
-            .iter()
-            .filter(|own| own.state == TableState::Mutable);
-        job.warnings.extend(trained.map(|table| {
+        let is_mutable = |table: &&TableSummary| table.state == TableState::Mutable;
+        for table in skipped.iter().filter(is_mutable) {
             let name = table.spec.full_name();
-            format!("it lacks the mutable table '{name}', whose version is not committed yet")
-        }));
+            job.warnings.push(format!(
+                "the snapshot lacks the mutable table '{name}', whose version is not committed yet"
+            ));
+        }
         let write = || {
             job.announce()?;
             if let Some(backup) = backup {
@@ -225,9 +213,8 @@ impl SnapshotAll {
             }
             rounds.write(&mut job.manifest, progress)?;
             // The node that has begun the snapshot may have died meanwhile.
-            options
-                .open(client)
-                .map(|snapshots| job.snapshots = snapshots)
+            job.snapshots = options.open(client)?;
+            Ok::<_, SnapshotError>(())
         };
         if let Err(error) = write() {
             job.abandon();
@@ -265,7 +252,8 @@ fn is_uncommitted(bundles: &[BundleRecord], spec: &TableSpec) -> bool {
     })
 }
 
-/// Says so if the version that was live at the start was dropped before its tables were written.
+/// Returns a fault if the version that was live at the start was dropped before its tables were
+/// written.
 fn lost_live(bundle: &BundleRecord, is_known: impl Fn(TableId) -> bool) -> Option<String> {
     let (name, number) = (&bundle.name, bundle.labels.get(LIVE)?);
     let mut tables = bundle.versions.get(number)?.tables.values();
@@ -291,11 +279,8 @@ fn write_catalogue(backup: Option<Vec<u8>>, job: &mut Job) -> Result<Option<u32>
     let id = job.manifest.id;
     let checksum = crc32c::crc32c(&backup);
     let request = PlaceRequest::WriteCatalogue { id, backup };
-    match job.snapshots.execute(request.clone()) {
-        Err(error) if error.is_node_gone() => job.snapshots.execute(request),
-        written => written,
-    }
-    .map(|_| Some(checksum))
+    job.snapshots.execute_with_retry(request)?;
+    Ok(Some(checksum))
 }
 
 #[cfg(test)]

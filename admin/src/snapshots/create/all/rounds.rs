@@ -60,10 +60,8 @@ fn json_bytes(table: &StoredTable) -> usize {
 /// Splits sorted tables into rounds of at most `most`. A tenant that fits one round is not split.
 fn split<T: Copy>(tables: &[T], most: usize, is_same_tenant: fn(&T, &T) -> bool) -> Vec<Vec<T>> {
     let mut rounds = Vec::<Vec<T>>::new();
-    for part in tables
-        .chunk_by(is_same_tenant)
-        .flat_map(|own| own.chunks(most))
-    {
+    let tenants = tables.chunk_by(is_same_tenant);
+    for part in tenants.flat_map(|own| own.chunks(most)) {
         match rounds.last_mut() {
             Some(last) if last.len() + part.len() <= most => last.extend(part),
             _ => rounds.push(part.to_vec()),
@@ -170,10 +168,8 @@ impl<'a> Rounds<'a> {
             let Err(error) = self.attempt(&served, true, manifest, progress) else {
                 return Ok(rest);
             };
-            let Some(pause) = pauses
-                .next()
-                .filter(|_| attempts::is_transient(&error, true))
-            else {
+            let is_transient = attempts::is_transient(&error, true);
+            let Some(pause) = pauses.next().filter(|_| is_transient) else {
                 self.fault_of_tables(error, manifest)?;
                 rest.append(&mut round);
                 return Ok(rest);
