@@ -61,6 +61,16 @@ pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
+/// The size in bytes that a file of `/proc` gives in KiB after `label`.
+#[doc(hidden)]
+#[must_use]
+pub fn proc_bytes(path: &str, label: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(path).ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(label))?;
+    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
+    Some(kib << 10)
+}
+
 /// The value of a constant. A simulation may choose a smaller one by the constant's name, so that a
 /// small cluster runs the code that otherwise only a large one reaches.
 #[doc(hidden)]

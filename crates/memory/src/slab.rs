@@ -69,10 +69,16 @@ struct GrowthState {
     slots: u64,
 }
 
+impl GrowthState {
+    fn taken_bytes(&self) -> u64 {
+        self.taken.as_ref().map_or(0, Reservation::bytes)
+    }
+}
+
 #[derive(Debug)]
 struct Segment {
     span: Arc<Span>,
-    /// The range of file offsets that is populated.
+    /// The range that is populated, as offsets in the span.
     populated_from: u64,
     populated_to: u64,
     gathered: CollapseCursor,
@@ -141,10 +147,7 @@ impl Slab {
 
     /// The bytes that the slab has taken from its pool.
     pub(crate) fn bytes(&self) -> u64 {
-        lock(&self.grown)
-            .taken
-            .as_ref()
-            .map_or(0, Reservation::bytes)
+        lock(&self.grown).taken_bytes()
     }
 
     /// The further bytes to take from the pool before the slab can have `slots` slots.
@@ -154,23 +157,16 @@ impl Slab {
             return Ok(0);
         }
         if slots > self.slots_max {
-            return Err(PoolError::TooLarge {
-                what: "slots of one slab",
-                asked: slots,
-                limit: self.slots_max,
-            });
+            let what = "slots of one slab";
+            return Err(PoolError::too_large(what, slots, self.slots_max));
         }
-        let bytes = slots
-            .checked_mul(self.stride)
-            .and_then(|bytes| bytes.checked_add(self.header_bytes))
-            .filter(|bytes| *bytes <= INDEX_FILE_OFFSET)
-            .ok_or(PoolError::TooLarge {
-                what: "bytes of one slab",
-                asked: slots.saturating_mul(self.stride),
-                limit: INDEX_FILE_OFFSET,
-            })?;
-        let has = grown.taken.as_ref().map_or(0, Reservation::bytes);
-        Ok(pool.rounded(bytes).saturating_sub(has))
+        let asked = slots.saturating_mul(self.stride);
+        if asked > INDEX_FILE_OFFSET - self.header_bytes {
+            let what = "bytes of one slab";
+            return Err(PoolError::too_large(what, asked, INDEX_FILE_OFFSET));
+        }
+        let bytes = pool.rounded(self.header_bytes + asked);
+        Ok(bytes.saturating_sub(grown.taken_bytes()))
     }
 
     /// Populates at least `slots` slots. `taken` has the size that [`Slab::bytes_needed`] computed.
@@ -187,7 +183,7 @@ impl Slab {
     /// Populates the extents of the first `slots` slots of a fixed slab.
     pub(crate) fn populate_slots(&self, slots: u64) -> Result<(), PoolError> {
         let mut grown = lock(&self.grown);
-        let taken = grown.taken.as_ref().map_or(0, Reservation::bytes);
+        let taken = grown.taken_bytes();
         let to = (self.header_bytes + slots * self.stride).next_multiple_of(EXTENT_BYTES);
         populate(&mut grown.segments, to.min(taken), true)
     }
@@ -215,7 +211,7 @@ impl Slab {
             Some(sum) => sum.join(taken),
             empty => *empty = Some(taken),
         }
-        let bytes = grown.taken.as_ref().map_or(0, Reservation::bytes);
+        let bytes = grown.taken_bytes();
         // A growing slab populates only up to the next step boundary; the rest follows on demand.
         let to = if self.grows {
             let step = POPULATE_BYTES.max(region.pool().page_bytes());
@@ -238,10 +234,8 @@ impl Slab {
     /// Returns up to `most` bytes of full extents that use small pages, each extent only once.
     pub(crate) fn small_pages(&self, most: u64) -> Option<SmallPages> {
         let mut grown = lock(&self.grown);
-        grown.segments.iter_mut().find_map(|segment| {
-            let populated = segment.populated_to - segment.span.offset();
-            segment.gathered.next(&segment.span, populated, most)
-        })
+        let mut segments = grown.segments.iter_mut();
+        segments.find_map(|own| own.gathered.next(&own.span, own.populated_to, most))
     }
 
     /// The end of the populated slots from `slot` on that are contiguous in this process.
@@ -291,10 +285,11 @@ impl Slab {
             .wrapping_sub(from as usize)
             .wrapping_add(self.header_bytes as usize);
         self.bases[index].store(base, Ordering::Release);
+        let first_page = used_from - used_from % page - from;
         Ok(Segment {
             span,
-            populated_from: used_from - used_from % page,
-            populated_to: used_from - used_from % page,
+            populated_from: first_page,
+            populated_to: first_page,
             gathered: CollapseCursor::up_to(used_from - from),
         })
     }
@@ -347,28 +342,25 @@ fn populate(segments: &mut [Segment], bytes: u64, at_once: bool) -> Result<(), P
     let mut done: Vec<(usize, u64)> = Vec::new();
     for at in 0..segments.len() {
         let segment = &mut segments[at];
-        let offset = segment.span.offset();
+        let span = &segment.span;
         let from = segment.populated_to;
-        let to = (offset + segment.span.bytes()).min(bytes);
+        let to = span.bytes().min(bytes.saturating_sub(span.offset()));
         if from >= to {
             continue;
         }
-        let is_deferred = yielding::shares_core() && segment.span.has_small_pages();
+        let is_deferred = yielding::shares_core() && span.has_small_pages();
         let populated = if is_deferred {
-            segment.span.populate_in_pieces(from - offset, to - offset)
+            span.populate_in_pieces(from, to)
         } else if at_once {
-            segment.span.populate_at_once(from - offset, to - offset)
+            span.populate_at_once(from, to)
         } else {
-            segment.span.populate(from - offset, to - offset)
+            span.populate(from, to)
         };
         if let Err(error) = populated {
             for (at, from) in done {
                 let segment = &mut segments[at];
-                let offset = segment.span.offset();
                 // Ignore a failure: dropping the region frees the range again.
-                let _ = segment
-                    .span
-                    .give_back(from - offset, segment.populated_to - offset);
+                let _ = segment.span.give_back(from, segment.populated_to);
                 segment.populated_to = from;
             }
             return Err(error);
@@ -377,10 +369,9 @@ fn populate(segments: &mut [Segment], bytes: u64, at_once: bool) -> Result<(), P
         // The cursor must not pass extents that were left to be collapsed later.
         if at_once
             && !is_deferred
-            && (from == segment.populated_from
-                || segment.gathered == CollapseCursor::up_to(from - offset))
+            && (from == segment.populated_from || segment.gathered == CollapseCursor::up_to(from))
         {
-            segment.gathered = CollapseCursor::up_to(to - offset);
+            segment.gathered = CollapseCursor::up_to(to);
         }
         done.push((at, from));
     }
@@ -392,11 +383,8 @@ impl Drop for Slab {
         // Free the memory before the pool stops counting it: `taken` is dropped after this.
         let grown = self.grown.get_mut().unwrap_or_else(PoisonError::into_inner);
         for segment in &grown.segments {
-            let offset = segment.span.offset();
-            segment.span.retire(
-                segment.populated_from - offset,
-                segment.populated_to - offset,
-            );
+            let span = &segment.span;
+            span.retire(segment.populated_from, segment.populated_to);
         }
     }
 }

@@ -266,10 +266,12 @@ impl fmt::Display for Erase {
     }
 }
 
+/// The units of sizes with their powers of two, the largest first.
+const UNITS: [(u32, &str); 4] = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+
 /// Formats a size in the largest exact unit, in a form that [`parse_size`] accepts.
 pub(crate) fn size_words(bytes: u64) -> String {
-    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
-    let exact = units
+    let exact = UNITS
         .into_iter()
         .find(|(bits, _)| bytes.trailing_zeros() >= *bits);
     let (bits, word) = exact.unwrap_or((0, ""));
@@ -283,20 +285,15 @@ pub(crate) fn size_words(bytes: u64) -> String {
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
-    let scale: u64 = match unit {
-        "" | "B" => 1,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        "TiB" => 1 << 40,
-        _ if unit.starts_with(['.', ',', '-']) => {
+    let scale: u64 = match UNITS.into_iter().find(|(_, word)| *word == unit) {
+        Some((bits, _)) => 1 << bits,
+        None if matches!(unit, "" | "B") => 1,
+        None if unit.starts_with(['.', ',', '-']) => {
             return Err(format!(
                 "size '{text}': give a whole number with a unit, such as 1536MiB"
             ));
         }
-        _ => {
-            return Err(format!("size '{text}': units are B, KiB, MiB, GiB and TiB"));
-        }
+        None => return Err(format!("size '{text}': units are B, KiB, MiB, GiB and TiB")),
     };
     number
         .parse::<u64>()

@@ -25,10 +25,7 @@ use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 
 pub use gather::{BatchKeys, Gathered, UNSETTLED, gather};
 #[doc(hidden)]
-pub use gather::{gather_one, lend};
-
-#[doc(hidden)]
-pub use gather::BatchKeys as Places;
+pub use gather::{BatchKeys as Places, gather_one, lend};
 
 use crate::device::{SharedDevice, SharedEntry};
 use crate::layout::header::{HeaderError, LayoutKind, RegionHeader, RegionState};
@@ -164,7 +161,6 @@ impl Attached {
         Ok(Self {
             inner: Arc::new(Inner {
                 shape,
-
                 stride: header.stride_bytes as usize,
                 coherent,
                 views,

@@ -163,26 +163,17 @@ impl Mappings {
     fn map(&mut self, source: &Source, header: &RegionHeader) -> Result<Arc<View>, AttachError> {
         let length = source.length().map_err(system("reading"))?;
         let grows = header.kind == LayoutKind::MutableHashed;
-        let stride = header.stride_bytes;
-        let slab_bytes = header
-            .slots
-            .checked_mul(stride)
-            .and_then(|bytes| bytes.checked_add(HEADER_PAGE_BYTES))
-            .filter(|bytes| *bytes <= INDEX_FILE_OFFSET);
+        let slab_bytes = header.slab_end().filter(|end| *end <= INDEX_FILE_OFFSET);
         let slab_bytes = slab_bytes.unwrap_or(u64::MAX);
         let slab = ensure_mapped(&mut self.slab, source, 0, slab_bytes, length, grows, "slab")?;
         let first_slot = slab.map.base().wrapping_add(HEADER_PAGE_BYTES as usize);
         let slots = if grows && matches!(source, Source::File(_)) {
             // Index entries point only to populated slots, so the whole mapping is a safe bound.
-            (slab.bytes - HEADER_PAGE_BYTES) / stride
+            (slab.bytes - HEADER_PAGE_BYTES) / header.stride_bytes
         } else {
             header.slots
         };
-        let hashed = matches!(
-            header.kind,
-            LayoutKind::SealedHashed | LayoutKind::MutableHashed
-        );
-        let index = if hashed {
+        let index = if grows || header.kind == LayoutKind::SealedHashed {
             Some(self.map_index(source, header, length)?)
         } else {
             None
@@ -217,15 +208,8 @@ impl Mappings {
                 wanted: "one of whole buckets".into(),
             });
         }
-        let part = ensure_mapped(
-            &mut self.index,
-            source,
-            offset,
-            bytes,
-            length,
-            grows,
-            "index",
-        )?;
+        let parts = &mut self.index;
+        let part = ensure_mapped(parts, source, offset, bytes, length, grows, "index")?;
         let base = part
             .map
             .base()

@@ -308,11 +308,9 @@ impl Record {
             State::Dead => 5,
         });
         let mut bytes = raw.as_bytes().to_vec();
-        let numbers = self
-            .runs
-            .iter()
-            .flat_map(|run| [run.at, run.first, run.count]);
-        bytes.extend(numbers.flat_map(u32::to_le_bytes));
+        for run in &self.runs {
+            bytes.extend([run.at, run.first, run.count].map(U32::new).as_bytes());
+        }
         let crc = record_crc(&bytes).expect("the table keeps to RUNS_MAX");
         bytes[..4].copy_from_slice(&crc.to_le_bytes());
         bytes.resize(bytes.len().next_multiple_of(8), 0);
@@ -369,6 +367,11 @@ impl Record {
             .ok_or_else(|| "its runs are not what its region takes".into())
     }
 
+    /// The parts of the runs that lie within `range`, in extents of the region.
+    pub(super) fn runs_within(&self, range: Range<u32>) -> impl Iterator<Item = Run> {
+        self.runs.iter().filter_map(move |run| run.within(&range))
+    }
+
     pub(super) fn extents(&self) -> u32 {
         self.runs.iter().map(|run| run.count).sum()
     }
@@ -382,11 +385,8 @@ impl RawRecord {
             2 => {
                 let mut page = [0; PAGE];
                 page[..HEADER_BYTES].copy_from_slice(&self.header);
-                State::Sealed(
-                    RegionHeader::decode(&page)
-                        .map_err(|e| e.to_string())?
-                        .into(),
-                )
+                let header = RegionHeader::decode(&page).map_err(|e| e.to_string())?;
+                State::Sealed(header.into())
             }
             3 => State::Mutable,
             5 => State::Dead,
@@ -407,10 +407,7 @@ impl RawRecord {
 
 /// The size of a sealed region, or `None` if its index does not directly follow its slab.
 fn sealed_bytes(header: &RegionHeader) -> Option<u64> {
-    let rows = header.slots.checked_mul(header.stride_bytes)?;
-    let slab = rows
-        .checked_add(HEADER_PAGE_BYTES)?
-        .checked_next_multiple_of(EXTENT_BYTES)?;
+    let slab = header.slab_end()?.checked_next_multiple_of(EXTENT_BYTES)?;
     let follows = header.index_bytes == 0 || header.index_offset == slab;
     slab.checked_add(header.index_bytes).filter(|_| follows)
 }

@@ -25,12 +25,8 @@ impl Directory for Vec<u8> {
 /// If an extent is lost or allocated twice after the recovery.
 pub fn directory(input: &[u8]) {
     let mut image = vec![0; entry_offset(GEOMETRY.entries()) as usize];
-    for (page, start) in image
-        .as_chunks_mut::<PAGE>()
-        .0
-        .iter_mut()
-        .zip(input.chunks(PAGE_START_BYTES))
-    {
+    let (pages, _) = image.as_chunks_mut::<PAGE>();
+    for (page, start) in pages.iter_mut().zip(input.chunks(PAGE_START_BYTES)) {
         page[..start.len()].copy_from_slice(start);
         let _ = RegionHeader::decode(page);
     }

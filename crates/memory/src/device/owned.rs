@@ -5,10 +5,10 @@
 //! superblock excludes other hosts.
 
 use std::fs::{File, TryLockError};
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use mneme_host::random;
 use mneme_host::sync::lock;
 use mneme_proto::ids::PoolId;
 use mneme_proto::map::Coherence;
@@ -103,13 +103,8 @@ impl Device {
         };
         if self.file.dax.is_none() {
             // Allocate now: a page fault on a full file system would kill the process.
-            rustix::fs::fallocate(
-                file,
-                FallocateFlags::KEEP_SIZE,
-                0,
-                bytes_of(geometry.extents),
-            )
-            .map_err(|e| {
+            let bytes = bytes_of(geometry.extents);
+            rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes).map_err(|e| {
                 format!("cannot reserve it on its file system: {e}; free some room, or use another")
             })?;
         }
@@ -117,7 +112,7 @@ impl Device {
         let mut directory = mapped.map_err(refused)?;
         let contents = Contents::read_to_claim(&directory);
         let own = self.own_pool(&contents, owner)?;
-        let claim = random().to_le_bytes();
+        let claim = random::<[u8; 8]>();
         directory.write(CLAIM_OFFSET, &claim);
         let id = own.unwrap_or_else(|| {
             let earlier = match contents {
@@ -135,6 +130,7 @@ impl Device {
             pool
         });
         let (table, damaged) = ExtentTable::recover(directory, geometry);
+        let describe = |(entry, why)| format!("entry {entry}: {why}");
         let kept = table
             .sealed()
             .map(|(entry, header)| (entry, header.clone()));
@@ -145,10 +141,7 @@ impl Device {
             claim,
             kept: Mutex::new(kept.collect()),
             table: Mutex::new(table),
-            damaged: damaged
-                .iter()
-                .map(|(entry, why)| format!("entry {entry}: {why}"))
-                .collect(),
+            damaged: damaged.into_iter().map(describe).collect(),
         }))
     }
 
@@ -168,23 +161,19 @@ impl Device {
                 "data that is no pool: give another device, or".into()
             }
             Contents::Unreadable(_, why) => format!("a pool, but {why}: {stop}"),
-            Contents::Pool(Superblock {
-                pool,
-                geometry,
-                owner: found,
-            }) => {
-                let name = &found.name;
-                let cluster = found.cluster;
+            Contents::Pool(found) => {
+                let name = &found.owner.name;
+                let cluster = found.owner.cluster;
                 if cluster != owner.cluster {
                     let id = cluster.0;
                     format!("the pool of node '{name}' of another cluster ({id:016x}): {stop}")
-                } else if found.directory != owner.directory {
+                } else if found.owner.directory != owner.directory {
                     format!("the pool of node '{name}', which has another data directory: {stop}")
-                } else if *geometry != self.geometry {
-                    let size = size_words(bytes_of(geometry.extents));
+                } else if found.geometry != self.geometry {
+                    let size = size_words(bytes_of(found.geometry.extents));
                     format!("a pool of another size: give size={size}, or")
                 } else {
-                    return Ok(Some(*pool));
+                    return Ok(Some(found.pool));
                 }
             }
         };
@@ -238,11 +227,6 @@ impl OwnedDevice {
             table.release(entry);
         }
     }
-}
-
-/// Returns a random number. The standard library seeds its hashers from the operating system.
-fn random() -> u64 {
-    RandomState::new().hash_one(())
 }
 
 fn geometry(bytes: u64, device_bytes: u64) -> Result<Geometry, String> {

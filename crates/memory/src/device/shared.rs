@@ -59,12 +59,10 @@ impl SharedDevice {
             && let Contents::Pool(found) = Contents::read(&start)
             && bytes_of(found.geometry.extents) <= bytes
         {
-            let pool = found.pool;
-            let geometry = found.geometry;
             return Ok(Arc::new(Self {
                 file,
-                pool,
-                geometry,
+                pool: found.pool,
+                geometry: found.geometry,
                 flushed: Mutex::default(),
             }));
         }
@@ -129,11 +127,8 @@ impl SharedEntry {
 
     /// The region's length in bytes: the end of its last run of extents.
     pub(crate) fn length(&self) -> io::Result<u64> {
-        Ok(self
-            .record()?
-            .runs
-            .last()
-            .map_or(0, |run| bytes_of(run.in_region().end)))
+        let runs = self.record()?.runs;
+        Ok(runs.last().map_or(0, |run| bytes_of(run.in_region().end)))
     }
 
     /// Maps a range of the region into a window that begins at `origin`.

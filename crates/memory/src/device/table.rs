@@ -113,12 +113,8 @@ impl<D: Directory> ExtentTable<D> {
     }
 
     pub(super) fn free_extents(&self) -> u32 {
-        self.free.extents()
-            + self
-                .spare
-                .values()
-                .map(|spare| spare.len() as u32)
-                .sum::<u32>()
+        let spare: usize = self.spare.values().map(Range::len).sum();
+        self.free.extents() + spare as u32
     }
 
     /// Allocates an entry for a new region. Its record is first written when it gets extents.
@@ -139,15 +135,9 @@ impl<D: Directory> ExtentTable<D> {
         range: Range<u32>,
         fit: Fit,
     ) -> Result<Range<u32>, Shortage> {
-        let had = self
-            .record(entry)
-            .runs
-            .iter()
-            .filter_map(|run| run.within(&range));
-        let new = had
-            .map(|run| run.in_region().end)
-            .max()
-            .unwrap_or(range.start)..range.end;
+        let had = self.record(entry).runs_within(range.clone());
+        let had_end = had.map(|run| run.in_region().end).max();
+        let new = had_end.unwrap_or(range.start)..range.end;
         if new.is_empty() {
             return Ok(new);
         }
@@ -214,10 +204,7 @@ impl<D: Directory> ExtentTable<D> {
     /// Frees the extents in `range`, which readers must no longer need. If that would split a run
     /// and the record is full, they stay allocated until the region is released.
     pub(super) fn shrink(&mut self, entry: u32, range: Range<u32>) {
-        let part = |range: Range<u32>| {
-            let runs = self.record(entry).runs.iter();
-            runs.filter_map(move |run| run.within(&range))
-        };
+        let part = |range| self.record(entry).runs_within(range);
         let runs: Vec<_> = part(0..range.start)
             .chain(part(range.end..u32::MAX))
             .collect();
@@ -309,12 +296,8 @@ fn overlaps(records: &[Record]) -> Vec<(u32, String)> {
     let mut by = 0;
     for (run, entry) in in_device_order(records) {
         if run.start < reached {
-            let why = |other| {
-                format!(
-                    "its runs overlap those of entry {other} at extent {}",
-                    run.start
-                )
-            };
+            let extent = run.start;
+            let why = |other| format!("its runs overlap those of entry {other} at extent {extent}");
             found.extend([(entry, why(by)), (by, why(entry))]);
         }
         if run.end > reached {

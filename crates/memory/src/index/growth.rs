@@ -83,7 +83,7 @@ pub(crate) trait SlotKeys {
 }
 
 /// The one writer of an index.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct IndexWriter {
     shared: Arc<Index>,
     table: Option<Arc<Table>>,
@@ -98,27 +98,28 @@ pub(crate) struct IndexWriter {
     next_offset: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum Growth {
+    #[default]
     Idle,
     Populating(Piece),
-    Moving { next: Arc<Table>, cursor: u64 },
-    Respilling { next: Arc<Table>, keys: Vec<u64> },
+    Moving {
+        next: Arc<Table>,
+        cursor: u64,
+    },
+    Respilling {
+        next: Arc<Table>,
+        keys: Vec<u64>,
+    },
 }
 
 impl IndexWriter {
     /// Creates an empty index without memory. `seed` is the seed of its hash function.
     pub(crate) fn new(seed: u64) -> Self {
         Self {
-            shared: Arc::default(),
-            table: None,
-            growth: Growth::Idle,
-            retired: Vec::new(),
-            gathered: CollapseCursor::default(),
             seed,
-            entries: 0,
-            inserts: 0,
             next_offset: INDEX_FILE_OFFSET,
+            ..Self::default()
         }
     }
 
@@ -144,22 +145,15 @@ impl IndexWriter {
             Growth::Populating(piece) => piece.bytes(),
             Growth::Moving { next, .. } | Growth::Respilling { next, .. } => table(next),
         };
-        growing
-            + self
-                .table
-                .iter()
-                .chain(&self.retired)
-                .map(table)
-                .sum::<u64>()
+        let tables = self.table.iter().chain(&self.retired);
+        growing + tables.map(table).sum::<u64>()
     }
 
     /// Returns up to `most` bytes of the current table that still use small pages. Each extent is
     /// returned once, and none while the index grows.
     pub(crate) fn small_pages(&mut self, most: u64) -> Option<SmallPages> {
-        match (&self.growth, &self.table) {
-            (Growth::Idle, Some(table)) => table.small_pages(&mut self.gathered, most),
-            _ => None,
-        }
+        let piece = self.table.as_ref().filter(|_| self.is_idle())?.piece()?;
+        self.gathered.next(piece.span(), piece.bytes(), most)
     }
 
     /// Whether growth is under way, or an old table still has memory.
@@ -195,11 +189,7 @@ impl IndexWriter {
         }
         let limit = plan::rows_at_load(BUCKETS_MAX * 64, INDEX_LOAD_PERCENT);
         if need > limit {
-            return Err(PoolError::TooLarge {
-                what: "keys in one shard",
-                asked: need,
-                limit,
-            });
+            return Err(PoolError::too_large("keys in one shard", need, limit));
         }
         Ok(pool.rounded(plan::index_bytes(need)))
     }
@@ -297,18 +287,15 @@ impl IndexWriter {
     /// table. Freeing a whole table at once would stall the system and every reader for
     /// milliseconds.
     fn give_back(&mut self) -> bool {
-        let left = self
-            .retired
-            .iter_mut()
-            .enumerate()
-            .find_map(|(at, table)| Some((at, Arc::get_mut(table)?)));
-        let Some((at, table)) = left else {
-            return false;
-        };
-        if !table.free_tail(EXTENT_BYTES) {
-            self.retired.remove(at);
+        for (at, table) in self.retired.iter_mut().enumerate() {
+            if let Some(table) = Arc::get_mut(table) {
+                if !table.free_tail(EXTENT_BYTES) {
+                    self.retired.remove(at);
+                }
+                return true;
+            }
         }
-        true
+        false
     }
 
     /// Frees all retired tables without readers. Returns false if there were none.

@@ -15,8 +15,6 @@ use crate::layout::buckets::Bucket;
 use crate::layout::buckets::{BUCKET_BYTES, TableHeader};
 use crate::layout::buckets::{Buckets, Probe};
 #[cfg(not(loom))]
-use crate::pool::huge::{CollapseCursor, SmallPages};
-#[cfg(not(loom))]
 use crate::pool::span::Piece;
 use crate::sync::spin_loop;
 
@@ -96,18 +94,25 @@ impl Table {
         }
     }
 
+    /// The table's part of its region; `None` for a table on the heap.
+    #[cfg(not(loom))]
+    #[inline(always)]
+    const fn piece(&self) -> Option<&Piece> {
+        match &self.memory {
+            Memory::Mapped(piece) => Some(piece),
+            #[cfg(test)]
+            Memory::Heap(_) => None,
+        }
+    }
+
     /// The header in the table's first cache line. Returns `None` if the region must stay
     /// unchanged.
     #[cfg(not(loom))]
     fn header(&self) -> Option<&TableHeader> {
-        match &self.memory {
-            Memory::Mapped(piece) if piece.span().region().stays() => None,
-            // SAFETY: the first 64 bytes of the piece are populated, aligned, only ever touched
-            // as these atomics, and live as long as `self`.
-            Memory::Mapped(piece) => Some(unsafe { &*piece.span().base().cast() }),
-            #[cfg(test)]
-            Memory::Heap(_) => None,
-        }
+        let span = self.piece()?.span();
+        // SAFETY: the first 64 bytes of the piece are populated, aligned, only ever touched as
+        // these atomics, and live as long as `self`.
+        (!span.region().stays()).then(|| unsafe { &*span.base().cast() })
     }
 
     /// Empties the table and changes its hash seed.
@@ -119,41 +124,19 @@ impl Table {
     /// The bytes of the whole table. Call this only when nothing writes to it any more.
     #[cfg(not(loom))]
     pub(crate) fn content(&self) -> &[u8] {
-        match &self.memory {
-            Memory::Mapped(piece) => {
-                let base = piece.span().base();
-                let bytes = piece.bytes() as usize;
-                // SAFETY: the piece is mapped and populated as long as `self`; the caller says that
-                // nobody writes it.
-                unsafe { std::slice::from_raw_parts(base, bytes) }
-            }
-            #[cfg(test)]
-            Memory::Heap(_) => &[],
-        }
+        let Some(piece) = self.piece() else {
+            return &[];
+        };
+        // SAFETY: the piece is mapped and populated as long as `self`; the caller says that nobody
+        // writes it.
+        unsafe { std::slice::from_raw_parts(piece.span().base(), piece.bytes() as usize) }
     }
 
     /// The offset of the table in its region's file, and its size in bytes.
     #[cfg(not(loom))]
     pub(crate) fn extent(&self) -> (u64, u64) {
-        match &self.memory {
-            Memory::Mapped(piece) => (piece.span().offset(), piece.bytes()),
-            #[cfg(test)]
-            Memory::Heap(buckets) => (0, buckets.len() as u64 * BUCKET_BYTES),
-        }
-    }
-
-    /// Up to `most` bytes of the table, from the cursor `gathered` on, to collapse into huge pages.
-    #[cfg(not(loom))]
-    pub(crate) fn small_pages(
-        &self,
-        gathered: &mut CollapseCursor,
-        most: u64,
-    ) -> Option<SmallPages> {
-        match &self.memory {
-            Memory::Mapped(piece) => gathered.next(piece.span(), piece.bytes(), most),
-            #[cfg(test)]
-            Memory::Heap(_) => None,
-        }
+        let extent = |piece: &Piece| (piece.span().offset(), piece.bytes());
+        self.piece().map_or((0, 0), extent)
     }
 
     /// Looks `key` up in this table and in the tables that its buckets have moved to. `check` is

@@ -42,7 +42,7 @@ use mneme_proto::limits::PLANES_MAX;
 use mneme_proto::schema::{Dtype, RowSchema};
 use mneme_proto::version::LAYOUT_VERSION;
 use zerocopy::little_endian::{U32, U64};
-use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, TryFromBytes, Unaligned};
 
 use crate::limits::HEADER_PAGE_BYTES;
 
@@ -51,7 +51,7 @@ const MAGIC: u64 = u64::from_le_bytes(*b"mnemereg");
 const CRC_OFFSET: usize = 12;
 
 /// What a region's memory may be used for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, TryFromBytes)]
 #[repr(u32)]
 pub enum RegionState {
     /// Rows are being loaded; nobody reads.
@@ -66,21 +66,8 @@ pub enum RegionState {
     Dead = 5,
 }
 
-impl RegionState {
-    const fn from_code(code: u32) -> Option<Self> {
-        match code {
-            1 => Some(Self::Loading),
-            2 => Some(Self::Sealed),
-            3 => Some(Self::Mutable),
-            4 => Some(Self::Draining),
-            5 => Some(Self::Dead),
-            _ => None,
-        }
-    }
-}
-
 /// How the slots of a region are laid out.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, TryFromBytes)]
 #[repr(u32)]
 pub enum LayoutKind {
     /// Bare rows of a dense table.
@@ -101,17 +88,6 @@ impl LayoutKind {
             Self::SealedHashed
         } else {
             Self::SealedDense
-        }
-    }
-
-    const fn from_code(code: u32) -> Option<Self> {
-        match code {
-            1 => Some(Self::SealedDense),
-            2 => Some(Self::SealedHashed),
-            3 => Some(Self::MutableDense),
-            4 => Some(Self::MutableHashed),
-            5 => Some(Self::State),
-            _ => None,
         }
     }
 }
@@ -268,10 +244,10 @@ const fn dtype_code(dtype: Dtype) -> u32 {
     }
 }
 
-fn dtype_of_code(code: u32) -> Option<Dtype> {
-    Dtype::ALL
-        .into_iter()
-        .find(|dtype| dtype_code(*dtype) == code)
+/// The variant of a `repr(u32)` enum that has this code.
+fn variant<T: TryFromBytes>(field: &'static str, code: U32) -> Result<T, HeaderError> {
+    let value = code.get().into();
+    T::try_read_from_bytes(code.get().as_bytes()).map_err(|_| HeaderError::Field { field, value })
 }
 
 fn page_crc(page: &[u8; PAGE]) -> u32 {
@@ -281,6 +257,12 @@ fn page_crc(page: &[u8; PAGE]) -> u32 {
 }
 
 impl RegionHeader {
+    /// The offset in the region at which the populated slots end; `None` if that overflows.
+    pub(crate) fn slab_end(&self) -> Option<u64> {
+        let slots = self.slots.checked_mul(self.stride_bytes)?;
+        slots.checked_add(HEADER_PAGE_BYTES)
+    }
+
     /// Encodes the header as a page, with its CRC.
     #[must_use]
     pub fn encode(&self) -> Box<[u8; PAGE]> {
@@ -350,12 +332,13 @@ impl RegionHeader {
             .get(..used)
             .ok_or_else(|| field("number of planes", used as u64))?;
         let plane = |raw: &RawPlane| {
+            let code = raw.dtype.get();
+            let dtype = Dtype::ALL.into_iter().find(|d| dtype_code(*d) == code);
             Ok(PlaneLayout {
                 offset_bytes: raw.offset.get(),
                 stride_bytes: raw.stride.get(),
                 bytes: raw.bytes.get(),
-                dtype: dtype_of_code(raw.dtype.get())
-                    .ok_or_else(|| field("dtype", raw.dtype.get().into()))?,
+                dtype: dtype.ok_or_else(|| field("dtype", code.into()))?,
             })
         };
         if raw.slab_offset.get() != HEADER_PAGE_BYTES {
@@ -369,11 +352,9 @@ impl RegionHeader {
             },
             region: RegionId(raw.region.get()),
             generation: Generation(raw.generation.get()),
-            state: RegionState::from_code(raw.state.get())
-                .ok_or_else(|| field("state", raw.state.get().into()))?,
+            state: variant("state", raw.state)?,
             primary_since: Epoch(raw.primary_since.get()),
-            kind: LayoutKind::from_code(raw.kind.get())
-                .ok_or_else(|| field("layout kind", raw.kind.get().into()))?,
+            kind: variant("layout kind", raw.kind)?,
             slots: raw.slots.get(),
             rows: raw.rows.get(),
             stride_bytes: raw.stride.get(),

@@ -13,7 +13,7 @@ mod usage;
 mod writer;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use mneme_proto::ids::{ClusterId, Epoch, Generation, RegionId, ShardId};
 
@@ -21,6 +21,7 @@ use mneme_proto::ids::{ClusterId, Epoch, Generation, RegionId, ShardId};
 pub use added_state::AddedState;
 pub use reader::{BatchOutcome, Gone, MutableReader, ReadError};
 pub(crate) use reader::{check_buffers, status_byte};
+use writer::StateSlab;
 pub use writer::{MutableWriter, Rows};
 
 use crate::index::growth::{Index, IndexWriter, SlotKeys};
@@ -146,15 +147,9 @@ pub fn create_filled(
         index_crc: 0,
         planes: spec.planes.clone(),
     };
-    let state = (spec.state_bytes > 0).then(|| {
-        writer::StateSlab::new(
-            pool,
-            &header,
-            spec.state_region,
-            spec.state_bytes as usize,
-            fixed,
-        )
-    });
+    let state_bytes = spec.state_bytes as usize;
+    let new_state = || StateSlab::new(pool, &header, spec.state_region, state_bytes, fixed);
+    let state = (state_bytes > 0).then(new_state);
     let index = IndexWriter::new(spec.seed);
     let shared = Arc::new(Shared {
         header: LiveHeader::new(header),
@@ -164,11 +159,11 @@ pub fn create_filled(
         index: Arc::clone(index.shared()),
         len: AtomicU64::new(0),
     });
-    let reader = MutableReader::new(Arc::clone(&shared));
     let mut writer = MutableWriter::new(Arc::clone(pool), shared, state, index);
     if let MutableKind::Dense { rows } = spec.kind {
         writer.fill_dense(rows, fill)?;
     }
+    let reader = writer.reader();
     Ok((writer, reader))
 }
 
@@ -206,10 +201,6 @@ impl Shared {
 
     fn is_live(&self, slot: u64) -> bool {
         self.slot(slot).flags() == LIVE
-    }
-
-    fn rows_now(&self) -> u64 {
-        self.len.load(Ordering::Relaxed)
     }
 }
 

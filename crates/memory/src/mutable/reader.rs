@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use mneme_proto::frame::Status;
 use mneme_proto::ids::Generation;
@@ -20,7 +21,7 @@ use crate::slab::Slab;
 /// Reads a shard from any thread. Clones are cheap; each keeps the shard's memory alive (I-6).
 #[derive(Debug, Clone)]
 pub struct MutableReader {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
 }
 
 /// The region was marked dead before or during the read, so the copied rows are invalid (I-6).
@@ -67,10 +68,6 @@ pub struct BatchOutcome {
 }
 
 impl MutableReader {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
-    }
-
     pub(crate) fn slab(&self) -> &Slab {
         &self.shared.rows
     }
@@ -78,7 +75,7 @@ impl MutableReader {
     /// Rows in the shard.
     #[must_use]
     pub fn rows(&self) -> u64 {
-        self.shared.rows_now()
+        self.shared.len.load(Ordering::Relaxed)
     }
 
     /// Bytes of a row.

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use mneme_host::sync::lock;
 use mneme_proto::ids::ClusterId;
-use rustix::fs::{FallocateFlags, fstatfs, fstatvfs};
+use rustix::fs::{FallocateFlags, StatVfs, fallocate, fstatfs, fstatvfs, statvfs};
 
 use crate::layout::header::{RegionHeader, RegionState};
 use crate::layout::plan;
@@ -23,20 +23,17 @@ use crate::pool::PoolError;
 /// The suffix of the regions' file names.
 const SUFFIX: &str = ".mneme-region";
 
-/// `f_type` of file systems whose files are memory.
-const TMPFS_MAGIC: i64 = 0x0102_1994;
-/// `f_type` of explicit huge pages.
-const HUGETLBFS_MAGIC: i64 = 0x9584_58F6;
-
 /// An open, locked folder.
 #[derive(Debug)]
 pub(crate) struct Folder {
     root: Arc<Path>,
     /// Locked as long as the pool is used.
     lock: File,
-    in_memory: bool,
+    /// Whether the folder is on tmpfs rather than on a disk.
+    pub(super) in_memory: bool,
     kept: Mutex<Vec<KeptRegion>>,
-    damaged: Vec<Damaged>,
+    /// The damaged regions that were found when the folder was opened.
+    pub(super) damaged: Vec<Damaged>,
 }
 
 /// A region's file.
@@ -88,7 +85,7 @@ impl Folder {
             Err(TryLockError::Error(e)) => return Err(refused(e)),
         }
         let kind = fstatfs(&lock).map_err(|e| refused(e.into()))?.f_type;
-        if kind == HUGETLBFS_MAGIC {
+        if kind == libc::HUGETLBFS_MAGIC {
             return Err("explicit huge pages are had by dram:SIZE,huge=2M".into());
         }
         check_holes(&lock).map_err(|error| {
@@ -97,18 +94,13 @@ impl Folder {
         let mut folder = Self {
             root: root.into(),
             lock,
-            in_memory: kind == TMPFS_MAGIC,
+            in_memory: kind == libc::TMPFS_MAGIC,
             kept: Mutex::default(),
             damaged: Vec::new(),
         };
         folder.scan().map_err(refused)?;
         folder.check_room(limit_bytes)?;
         Ok(folder)
-    }
-
-    /// Whether the folder is on tmpfs rather than on a disk.
-    pub(crate) const fn in_memory(&self) -> bool {
-        self.in_memory
     }
 
     /// Makes a region's file.
@@ -162,15 +154,13 @@ impl Folder {
 
     /// Checks that the file system can hold the pool's limit, which includes the kept regions.
     fn check_room(&self, limit: u64) -> Result<(), String> {
-        let system = fstatvfs(&self.lock).map_err(|e| e.to_string())?;
-        let total = system.f_blocks * system.f_frsize;
+        let (free, total) = free_and_total(fstatvfs(&self.lock).map_err(|e| e.to_string())?);
         if limit > total {
             return Err(format!(
                 "{limit} bytes are asked, its file system has {total}"
             ));
         }
         let kept = self.kept_bytes();
-        let free = system.f_bavail * system.f_frsize;
         if kept > limit {
             return Err(format!(
                 "it holds {kept} bytes of sealed rows: give it at least as much"
@@ -207,11 +197,6 @@ impl Folder {
         kept.into_iter().map(discard).sum()
     }
 
-    /// The damaged regions that were found when the folder was opened.
-    pub(crate) fn damaged(&self) -> &[Damaged] {
-        &self.damaged
-    }
-
     /// Returns a cluster other than `cluster` that owns a kept region, if there is one.
     pub(crate) fn other(&self, cluster: ClusterId) -> Option<ClusterId> {
         let kept = lock(&self.kept);
@@ -220,24 +205,28 @@ impl Folder {
     }
 }
 
+/// The bytes of a file system that this user may still take, and its size.
+const fn free_and_total(system: StatVfs) -> (u64, u64) {
+    let block = system.f_frsize;
+    (system.f_bavail * block, system.f_blocks * block)
+}
+
 fn open_file(path: &Path, new: bool) -> io::Result<File> {
     let mut options = File::options();
-    options.read(true).write(true).mode(0o600);
-    if new {
-        options.create_new(true);
-    } else {
-        options.create(true).truncate(false);
-    }
-    options.open(path)
+    options.read(true).write(true).create(true).truncate(false);
+    options.create_new(new).mode(0o600).open(path)
 }
 
 /// Checks that the file system can preallocate, and can punch the holes that free a region.
 fn check_holes(file: &File) -> io::Result<()> {
-    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    for flags in [FallocateFlags::KEEP_SIZE, punch] {
-        rustix::fs::fallocate(file, flags, 0, HEADER_PAGE_BYTES)?;
-    }
-    Ok(())
+    fallocate(file, FallocateFlags::KEEP_SIZE, 0, HEADER_PAGE_BYTES)?;
+    punch(file, 0, HEADER_PAGE_BYTES)
+}
+
+/// Gives a range of a file back to the system; its readers then read zeros.
+pub(super) fn punch(file: &File, offset: u64, bytes: u64) -> io::Result<()> {
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    Ok(fallocate(file, flags, offset, bytes)?)
 }
 
 /// The header of a file that holds a complete sealed region; `None` for any other state, and for a
@@ -290,24 +279,17 @@ impl RegionFile {
     fn discard(&self, file: &File) {
         let _ = file.write_all_at(&[0; HEADER_PAGE_BYTES as usize], 0);
         self.remove();
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         if let Ok(metadata) = file.metadata()
             && metadata.len() > 0
         {
             // If this fails, closing the file frees the space, unless a reader keeps it open.
-            let _ = rustix::fs::fallocate(file, flags, 0, metadata.len());
+            let _ = punch(file, 0, metadata.len());
         }
     }
 
     /// The error of a write that found the file system full.
     pub(crate) fn no_room(&self, asked: u64) -> PoolError {
-        let system = rustix::fs::statvfs(&*self.folder);
-        let (free, limit) = system.map_or((0, 0), |system| {
-            (
-                system.f_bavail * system.f_frsize,
-                system.f_blocks * system.f_frsize,
-            )
-        });
+        let (free, limit) = statvfs(&*self.folder).map_or((0, 0), free_and_total);
         PoolError::NoRoom {
             folder: self.folder.to_path_buf(),
             asked,

@@ -9,7 +9,7 @@ use crate::system::sysfs::Sysfs;
 /// The machine's total memory in bytes, if `/proc/meminfo` reports it.
 #[must_use]
 pub fn machine_bytes() -> Option<u64> {
-    crate::system::proc_bytes("/proc/meminfo", "MemTotal:")
+    mneme_host::proc_bytes("/proc/meminfo", "MemTotal:")
 }
 
 /// Refuses system memory that the machine does not have.
@@ -55,12 +55,9 @@ fn free_huge_bytes(node: Option<u32>) -> u64 {
     let of = node.map_or("kernel/mm".into(), |node| {
         format!("devices/system/node/node{node}")
     });
-    std::fs::read_to_string(format!(
-        "/sys/{of}/hugepages/hugepages-2048kB/free_hugepages"
-    ))
-    .ok()
-    .and_then(|text| text.trim().parse::<u64>().ok())
-    .map_or(0, |pages| pages * EXTENT_BYTES)
+    let path = format!("/sys/{of}/hugepages/hugepages-2048kB/free_hugepages");
+    let pages = std::fs::read_to_string(path).unwrap_or_default();
+    pages.trim().parse().unwrap_or(0) * EXTENT_BYTES
 }
 
 #[cfg(test)]

@@ -141,6 +141,10 @@ impl PoolError {
             source: source.into(),
         }
     }
+
+    pub(crate) const fn too_large(what: &'static str, asked: u64, limit: u64) -> Self {
+        Self::TooLarge { what, asked, limit }
+    }
 }
 
 impl Pool {
@@ -154,15 +158,13 @@ impl Pool {
             spec: spec.to_string(),
             why,
         };
-        let folder = match &spec.folder {
-            Some(root) => Some(Folder::open(root, spec.limit_bytes).map_err(unfit)?),
-            None => None,
-        };
-        let device = match &spec.device {
-            Some(device) => Some(Device::open(device, spec.limit_bytes).map_err(unfit)?),
-            None => None,
-        };
-        if device.is_none() && folder.as_ref().is_none_or(Folder::in_memory) {
+        let bytes = spec.limit_bytes;
+        let folder = spec.folder.as_ref().map(|root| Folder::open(root, bytes));
+        let folder = folder.transpose().map_err(unfit)?;
+        let device = spec.device.as_ref().map(|spec| Device::open(spec, bytes));
+        let device = device.transpose().map_err(unfit)?;
+        let is_on_disk = folder.as_ref().is_some_and(|folder| !folder.in_memory);
+        if device.is_none() && !is_on_disk {
             check_machine(&spec, &Sysfs::default()).map_err(unfit)?;
         }
         // Pinning moves pages out of a movable zone. Only on a NUMA node with processors can they
@@ -173,17 +175,15 @@ impl Pool {
             // SAFETY: `sysconf` only reads a setting.
             small_page_bytes: unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as u64,
             can_be_pinned: !would_move
-                && folder.as_ref().is_none_or(Folder::in_memory)
+                && !is_on_disk
                 && device.as_ref().is_none_or(Device::in_memory),
-            limit_bytes: device.as_ref().map_or(spec.limit_bytes, Device::data_bytes),
+            limit_bytes: device.as_ref().map_or(bytes, Device::data_bytes),
             device: device.map(|device| (device, OnceLock::new())),
             spec,
             used_bytes: AtomicU64::new(folder.as_ref().map_or(0, Folder::kept_bytes)),
             regions: Mutex::default(),
             loan: Mutex::default(),
-            damaged_regions: AtomicU32::new(
-                folder.as_ref().map_or(0, |f| f.damaged().len() as u32),
-            ),
+            damaged_regions: AtomicU32::new(folder.as_ref().map_or(0, |f| f.damaged.len() as u32)),
             folder,
             left: AtomicBool::new(false),
         }))
@@ -199,16 +199,11 @@ impl Pool {
     #[must_use]
     pub fn usage(&self) -> PoolUsage {
         let regions = lock(&self.regions);
-        let resident = |region: &Weak<Region>| {
-            region
-                .upgrade()
-                .and_then(|r| r.resident_bytes().ok())
-                .unwrap_or(0)
-        };
+        let resident = |region: &Weak<Region>| region.upgrade()?.resident_bytes().ok();
         PoolUsage {
             limit_bytes: self.limit_bytes,
             used_bytes: self.used_bytes(),
-            resident_bytes: regions.iter().map(resident).sum(),
+            resident_bytes: regions.iter().filter_map(resident).sum(),
             damaged_regions: self.damaged_regions(),
         }
     }
@@ -265,12 +260,7 @@ impl Pool {
     #[must_use]
     pub fn damaged(&self) -> Vec<Damaged> {
         let Some((device, spec)) = self.device().zip(self.spec.device.as_ref()) else {
-            return self
-                .folder
-                .iter()
-                .flat_map(Folder::damaged)
-                .cloned()
-                .collect();
+            return self.folder().map_or_else(Vec::new, |f| f.damaged.clone());
         };
         let damaged = |why: &String| Damaged {
             path: spec.path.clone(),
@@ -295,11 +285,7 @@ impl Pool {
     /// # Errors
     /// [`PoolError::Unfit`] if it holds such rows.
     pub fn check_cluster(&self, cluster: ClusterId) -> Result<(), PoolError> {
-        let other = self
-            .folder
-            .as_ref()
-            .and_then(|folder| folder.other(cluster));
-        let Some(found) = other else {
+        let Some(found) = self.folder().and_then(|folder| folder.other(cluster)) else {
             return Ok(());
         };
         Err(self.unfit(format!(
@@ -424,16 +410,14 @@ impl Pool {
                 used: self.limit_bytes - bytes(free),
                 limit: self.limit_bytes,
             },
-            DeviceError::Shortage(Shortage::Entries(entries)) => PoolError::TooLarge {
-                what: "regions on one device",
-                asked: u64::from(entries) + 1,
-                limit: entries.into(),
-            },
-            DeviceError::Shortage(Shortage::Runs(runs)) => PoolError::TooLarge {
-                what: "runs of one shard on a fragmented device",
-                asked: runs as u64,
-                limit: RUNS_MAX as u64,
-            },
+            DeviceError::Shortage(Shortage::Entries(entries)) => {
+                let limit = u64::from(entries);
+                PoolError::too_large("regions on one device", limit + 1, limit)
+            }
+            DeviceError::Shortage(Shortage::Runs(runs)) => {
+                let what = "runs of one shard on a fragmented device";
+                PoolError::too_large(what, runs as u64, RUNS_MAX as u64)
+            }
             DeviceError::Taken => {
                 self.unfit("another node has taken the device: give each its own")
             }

@@ -14,18 +14,18 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use mneme_host::sync::lock;
 use mneme_proto::control::PoolEntry;
-use rustix::fs::{FallocateFlags, MemfdFlags, Mode, OFlags, SealFlags};
+use rustix::fs::{MemfdFlags, Mode, SealFlags};
 
 use crate::device::Entry;
 use crate::layout::header::RegionHeader;
 use crate::limits::ADDRESSES_SPARE_BYTES;
-use crate::pool::folder::RegionFile;
+use crate::pool::folder::{RegionFile, punch};
 use crate::pool::span::Span;
 use crate::pool::{Pool, PoolError, Reservation};
 use crate::system::addresses;
@@ -100,7 +100,7 @@ impl Region {
             }
             None => (memfd(pool, name)?, None),
         };
-        let backing = Backing::Shared(BackingFile::new(file, named));
+        let backing = Backing::Shared(BackingFile::new(file, named, 0));
         Ok(Self::register(pool, name, backing))
     }
 
@@ -117,7 +117,7 @@ impl Region {
                 let (file, named) = folder.create(name)?;
                 // Unlink the file now: it has no header, so a later process would report damage.
                 named.remove();
-                Backing::Own(BackingFile::new(file, Some(named)))
+                Backing::Own(BackingFile::new(file, Some(named), 0))
             }
             None => Backing::Anonymous {
                 populated: AtomicU64::new(0),
@@ -131,11 +131,8 @@ impl Region {
             .device()
             .ok_or_else(|| pool.unfit("it is not claimed yet"))?;
         let entry = Entry::create(device).map_err(|error| pool.refusal(error))?;
-        Ok(Self::register(
-            pool,
-            name,
-            Backing::Device { entry, shared },
-        ))
+        let backing = Backing::Device { entry, shared };
+        Ok(Self::register(pool, name, backing))
     }
 
     /// Adopts a region that an earlier process left. Also returns its header and pool reservation.
@@ -151,11 +148,7 @@ impl Region {
         } else {
             let kept = pool.folder()?.claim(wanted)?;
             let bytes = kept.bytes();
-            let store = BackingFile {
-                file: kept.file,
-                bytes: Mutex::new(kept.length),
-                named: Some(kept.named),
-            };
+            let store = BackingFile::new(kept.file, Some(kept.named), kept.length);
             (bytes, Backing::Shared(store), kept.header)
         };
         let region = Self::register(pool, name, backing);
@@ -200,10 +193,10 @@ impl Region {
     /// On a DAX device, allocates the range now so that it can be contiguous; elsewhere it does
     /// nothing. The caller has already counted the bytes against the pool.
     pub(crate) fn reserve(&self, offset: u64, bytes: u64) -> Result<(), PoolError> {
-        let reserved = self
-            .backing
-            .entry()
-            .map_or(Ok(()), |e| e.reserve(&(offset..offset + bytes)));
+        let Some(entry) = self.backing.entry() else {
+            return Ok(());
+        };
+        let reserved = entry.reserve(&(offset..offset + bytes));
         reserved.map_err(|error| self.pool.refusal(error))
     }
 
@@ -212,11 +205,8 @@ impl Region {
         let free = addresses::free_bytes(matches!(self.backing, Backing::Anonymous { .. }))
             .map(|free| free.saturating_sub(ADDRESSES_SPARE_BYTES));
         if let Some(limit) = free.filter(|free| bytes > *free) {
-            return Err(PoolError::TooLarge {
-                what: "bytes of address space (the node's `ulimit -v` or `ulimit -d`)",
-                asked: bytes,
-                limit,
-            });
+            let what = "bytes of address space (the node's `ulimit -v` or `ulimit -d`)";
+            return Err(PoolError::too_large(what, bytes, limit));
         }
         if let Some(entry) = self.backing.entry() {
             let window = entry.window(&(offset..offset + bytes));
@@ -272,18 +262,11 @@ impl Region {
                 shared: true,
             } => entry.file(),
             _ => {
-                return Err(io::Error::new(
-                    io::ErrorKind::PermissionDenied,
-                    format!("{} is private", self.name),
-                ));
+                let why = format!("{} is private", self.name);
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
             }
         };
-        let path = format!("/proc/self/fd/{}", file.as_fd().as_raw_fd());
-        Ok(rustix::fs::open(
-            path,
-            OFlags::RDONLY | OFlags::CLOEXEC,
-            Mode::empty(),
-        )?)
+        File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).map(OwnedFd::from)
     }
 
     /// Bytes that the system holds for the region.
@@ -326,12 +309,9 @@ fn memfd(pool: &Pool, name: &str) -> Result<File, PoolError> {
 }
 
 impl BackingFile {
-    fn new(file: File, named: Option<RegionFile>) -> Self {
-        Self {
-            file,
-            bytes: Mutex::new(0),
-            named,
-        }
+    fn new(file: File, named: Option<RegionFile>, length: u64) -> Self {
+        let bytes = Mutex::new(length);
+        Self { file, bytes, named }
     }
 
     /// Whether the file takes memory rather than disk space.
@@ -347,12 +327,6 @@ impl BackingFile {
             *bytes = end;
         }
         Ok(())
-    }
-
-    /// Gives a range back to the system; its readers then read zeros.
-    pub(crate) fn punch(&self, offset: u64, bytes: u64) -> io::Result<()> {
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(rustix::fs::fallocate(&self.file, flags, offset, bytes)?)
     }
 }
 
@@ -374,7 +348,7 @@ impl Drop for Region {
         let bytes = *lock(&store.bytes);
         if bytes > 0 {
             // A drop cannot report an error, and a failure is no worse than a plain close.
-            let _ = store.punch(0, bytes);
+            let _ = punch(&store.file, 0, bytes);
         }
     }
 }

@@ -13,6 +13,7 @@ use rustix::mm::Advice;
 
 use crate::layout::words::copy_in;
 use crate::limits::{EXTENT_BYTES, PAGE_BYTES};
+use crate::pool::folder::punch;
 use crate::pool::region::{Backing, BackingFile, Region};
 use crate::pool::{PoolError, Reservation};
 use crate::system::mapping::Mapping;
@@ -57,7 +58,6 @@ impl Span {
         self
     }
 
-    /// The region.
     pub(crate) const fn region(&self) -> &Arc<Region> {
         &self.region
     }
@@ -152,7 +152,7 @@ impl Span {
         let named = self.region.backing.store().and_then(|store| {
             let from = from.max(self.borrowed).min(to);
             // Ignore a failure: dropping the region frees the range again.
-            let _ = store.punch(self.offset + from, to - from);
+            let _ = punch(&store.file, self.offset + from, to - from);
             store.named.as_ref()
         });
         match named {
@@ -178,7 +178,7 @@ impl Span {
                 if from >= to {
                     return Ok(());
                 }
-                let punched = store.punch(self.offset + from, to - from);
+                let punched = punch(&store.file, self.offset + from, to - from);
                 // gVisor punches no holes, and stale readers must still read zeros (I-6).
                 if punched.is_err() && store.named.is_none() {
                     const ZEROS: &[u8] = &[0; PAGE_BYTES as usize];
@@ -269,12 +269,8 @@ impl Span {
         let Some(node) = self.region.pool().spec().numa else {
             return Ok(());
         };
-        numa::bind(&self.map, self.bytes, node).map_err(|error| {
-            PoolError::system(
-                format!("binding {} to NUMA node {node}", self.region.name()),
-                error,
-            )
-        })
+        let call = || format!("binding {} to NUMA node {node}", self.region.name());
+        numa::bind(&self.map, self.bytes, node).map_err(|error| PoolError::system(call(), error))
     }
 
     /// Checks by a sample that the populated pages of `[from, to)` are on the pool's NUMA node, if
@@ -282,11 +278,8 @@ impl Span {
     pub(crate) fn check_placement(&self, from: u64, to: u64) -> Result<(), PoolError> {
         let pool = self.region.pool();
         let first = self.base().wrapping_add(from as usize);
-        match pool
-            .spec()
-            .numa
-            .and_then(|node| numa::other_node(first, to - from, node))
-        {
+        let misplaced = |node| numa::other_node(first, to - from, node);
+        match pool.spec().numa.and_then(misplaced) {
             None => Ok(()),
             Some(other) => Err(pool.unfit(format!(
                 "pages of it are on NUMA node {other}: allow its node in cpuset.mems, and bring \

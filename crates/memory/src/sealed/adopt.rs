@@ -14,7 +14,6 @@ use super::file::{LoadAs, SealedFileError, SealedInfo};
 use super::{Digests, Inner, SealedShard};
 use crate::index::Table;
 use crate::layout::header::{LayoutKind, LiveHeader, RegionHeader, RegionState};
-use crate::layout::plan;
 use crate::pool::Pool;
 use crate::pool::region::Region;
 use crate::pool::span::Piece;
@@ -62,8 +61,8 @@ impl SealedShard {
         }
         let (info, file) = SealedInfo::open(path, load)?;
         let ids = info.read_ids(&file, path, pool)?;
-        let wanted = |header: &RegionHeader| info.is_of(header, load, pool);
-        let name = format!("mneme sealed {} region {}", load.shard, load.region);
+        let wanted = |header: &RegionHeader| info.is_of(header, pool);
+        let name = info.spec.region_name();
         let Some((region, kept, mut taken)) = Region::adopt(pool, &name, wanted) else {
             return Ok(None);
         };
@@ -74,7 +73,7 @@ impl SealedShard {
         };
         let in_index = taken.split(header.index_bytes);
         let slab = Slab::adopt(&region, header.stride_bytes, header.slots, taken)?;
-        let index = if info.keyed {
+        let index = if info.spec.keyed {
             let piece = Piece::adopt(&region, header.index_offset, in_index)?;
             Some(Table::mapped(piece, header.index_seed))
         } else {
@@ -82,10 +81,10 @@ impl SealedShard {
         };
         let inner = Inner {
             pool: Arc::clone(pool),
-            row_bytes: info.row_bytes as usize,
+            row_bytes: info.spec.row_bytes as usize,
             stride: header.stride_bytes as usize,
             rows: header.rows,
-            keyed: info.keyed,
+            keyed: info.spec.keyed,
             slab,
             index,
             index_bytes: header.index_bytes,
@@ -126,21 +125,17 @@ impl SealedShard {
 impl SealedInfo {
     /// Whether the region with `header`, left by an earlier process, holds this file's rows in the
     /// expected layout. A larger index is accepted, because earlier releases allocated more.
-    fn is_of(&self, header: &RegionHeader, load: &LoadAs, pool: &Pool) -> bool {
-        let kind = LayoutKind::sealed(self.keyed);
-        let index_bytes = if self.keyed {
-            pool.rounded(plan::sealed_index_bytes(self.rows))
-        } else {
-            0
-        };
-        (header.cluster, header.shard) == (load.cluster, load.shard)
+    fn is_of(&self, header: &RegionHeader, pool: &Pool) -> bool {
+        let spec = &self.spec;
+        let kind = LayoutKind::sealed(spec.keyed);
+        (header.cluster, header.shard) == (spec.cluster, spec.shard)
             && header.state == RegionState::Sealed
             && header.digest == self.digests.combined
-            && (header.kind, header.rows, header.slots) == (kind, self.rows, self.rows)
-            && header.stride_bytes == plan::sealed_stride(self.row_bytes, self.keyed)
-            && header.index_bytes >= index_bytes
+            && (header.kind, header.rows, header.slots) == (kind, spec.rows, spec.rows)
+            && header.stride_bytes == spec.stride()
+            && header.index_bytes >= spec.index_bytes(pool)
             // The folder may come from a host with smaller pages.
             && (header.index_offset | header.index_bytes).is_multiple_of(pool.page_bytes())
-            && (self.keyed || header.index_bytes == 0)
+            && (spec.keyed || header.index_bytes == 0)
     }
 }

@@ -58,11 +58,8 @@ impl SealedBuilder {
     pub fn reserving(pool: &Arc<Pool>, spec: &SealedSpec) -> Result<Self, PoolError> {
         let is_ordinary =
             pool.folder().is_none() && pool.device().is_none() && pool.page_bytes() < EXTENT_BYTES;
-        Self::with_pages(
-            pool,
-            spec,
-            if is_ordinary { EXTENT_BYTES } else { u64::MAX },
-        )
+        let populated_bytes = if is_ordinary { EXTENT_BYTES } else { u64::MAX };
+        Self::with_pages(pool, spec, populated_bytes)
     }
 
     /// Has the rows written to a file with the temporary name `path` as they arrive, if the disk
@@ -79,24 +76,18 @@ impl SealedBuilder {
     ) -> Result<Self, PoolError> {
         assert!(spec.row_bytes > 0, "a row has at least one byte");
         if spec.rows > SLOTS_MAX {
-            return Err(PoolError::TooLarge {
-                what: "rows of one shard",
-                asked: spec.rows,
-                limit: SLOTS_MAX,
-            });
+            let what = "rows of one shard";
+            return Err(PoolError::too_large(what, spec.rows, SLOTS_MAX));
         }
-        let stride = plan::sealed_stride(spec.row_bytes, spec.keyed);
+        let stride = spec.stride();
         let slab = Slab::new(stride, Some(spec.rows));
         let mut index = None;
         let mut index_bytes = 0;
         if spec.rows > 0 {
             let slab_bytes = slab.bytes_needed(spec.rows, pool)?;
-            if spec.keyed {
-                index_bytes = pool.rounded(plan::sealed_index_bytes(spec.rows));
-            }
+            index_bytes = spec.index_bytes(pool);
             let mut taken = pool.take(slab_bytes + index_bytes)?;
-            let name = format!("mneme sealed {} region {}", spec.shard, spec.region);
-            let region = Region::create(pool, &name)?;
+            let region = Region::create(pool, &spec.region_name())?;
             region.reserve(0, taken.bytes())?;
             slab.grow_partly(&region, spec.rows, taken.split(slab_bytes), populated_bytes)?;
             if spec.keyed {
@@ -200,11 +191,8 @@ impl SealedBuilder {
             })
         };
         sized("bytes of whole rows", rows.len(), count * row_bytes)?;
-        sized(
-            "keys",
-            keys.count(),
-            if self.inner.keyed { count } else { 0 },
-        )?;
+        let keyed = self.inner.keyed;
+        sized("keys", keys.count(), if keyed { count } else { 0 })?;
         let end = first
             .checked_add(count as u64)
             .filter(|end| *end <= self.rows);
@@ -216,7 +204,6 @@ impl SealedBuilder {
             });
         };
         let stride = self.inner.stride;
-        let keyed = self.inner.keyed;
         // Copies the rows from `from` on, with their keys, until `slots` is full.
         let fill = |from: usize, slots: &mut [u8]| {
             for (index, mut slot) in (from..).zip(slots.chunks_exact_mut(stride)) {
@@ -305,12 +292,8 @@ impl SealedBuilder {
         let inner = &mut self.inner;
         self.intake.advance(inner.content(), usize::MAX);
         inner.early_file = self.intake.file.into();
-        inner.digests = Digests::of_chunks(
-            self.intake.chunks,
-            inner.rows,
-            inner.stride as u64,
-            inner.keyed,
-        );
+        let stride = inner.stride as u64;
+        inner.digests = Digests::of_chunks(self.intake.chunks, self.rows, stride, inner.keyed);
         if inner.pool.device().is_some() {
             // Other hosts read the device, not this host's caches (I-8).
             inner.flush();

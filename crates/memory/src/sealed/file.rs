@@ -37,10 +37,9 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 use super::disk::{BadBlock, advise, with_suffix};
 pub use super::error::SealedFileError;
 use super::error::{damaged, io_at};
-use super::intake::EarlyFile;
 use super::{Digests, HEAD_BYTES, SealedBuilder, SealedShard, SealedSpec, content_offset};
 use crate::ids::StringIds;
-use crate::layout::header::{LayoutKind, PlaneLayout, RegionHeader};
+use crate::layout::header::{LayoutKind, RegionHeader};
 use crate::layout::plan;
 use crate::limits::{CHECKED_BYTES_AT_ONCE, HEADER_PAGE_BYTES, SLOTS_MAX, WRITE_BACK_BYTES};
 use crate::pool::Pool;
@@ -215,12 +214,8 @@ impl FileImage {
         };
         let mut checked = lock(&self.checked);
         let check = |chunk| {
-            let content = shard
-                .inner
-                .content()
-                .chunks(DIGEST_CHUNK_BYTES as usize)
-                .nth(chunk);
-            content.map(crc32c::crc32c) == Some(shard.digests().chunks[chunk])
+            let mut chunks = shard.inner.content().chunks(DIGEST_CHUNK_BYTES as usize);
+            chunks.nth(chunk).map(crc32c::crc32c) == Some(shard.digests().chunks[chunk])
         };
         (at / DIGEST_CHUNK_BYTES..(at + bytes as u64).div_ceil(DIGEST_CHUNK_BYTES)).all(|chunk| {
             checked.take_if(|(last, _)| *last != chunk);
@@ -262,15 +257,6 @@ impl FileImage {
 }
 
 impl SealedShard {
-    /// Writes the shard, header first, to `out`.
-    ///
-    /// # Errors
-    /// If a write to `out` fails.
-    pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        self.image()
-            .each_piece(self, |piece, _| out.write_all(piece))
-    }
-
     /// Verifies all rows and string ids in memory, and returns the image of the shard's file, or
     /// `None` if any are damaged. Rows on disk are verified later, as they are read.
     #[must_use]
@@ -284,12 +270,7 @@ impl SealedShard {
     #[must_use]
     pub fn image(&self) -> FileImage {
         let inner = &*self.inner;
-        let digests: Vec<U32> = inner
-            .digests
-            .chunks
-            .iter()
-            .map(|crc| U32::new(*crc))
-            .collect();
+        let digests = Vec::from_iter(inner.digests.chunks.iter().copied().map(U32::new));
         let ids_bytes = match inner.ids.list_bytes() {
             0 => 0,
             list => list + 4,
@@ -366,15 +347,12 @@ impl SealedShard {
         if let Some(rows) = self.disk() {
             rows.save(|file| complete(file, image.slab_bytes), path)
                 .map_err(io_at("writing", path))?;
-        } else if let Some(EarlyFile {
-            name, file, bytes, ..
-        }) = early.filter(|early| early.name.0.exists())
-        {
-            complete(&file, bytes as u64)
-                .and_then(|()| disk::sync_all(&file))
+        } else if let Some(early) = early.filter(|early| early.name.0.exists()) {
+            complete(&early.file, early.bytes as u64)
+                .and_then(|()| disk::sync_all(&early.file))
                 .map_err(io_at("writing", path))?;
-            evict(&file);
-            fs::rename(&name.0, path).map_err(io_at("renaming to", path))?;
+            evict(&early.file);
+            fs::rename(&early.name.0, path).map_err(io_at("renaming to", path))?;
         } else {
             let mut options = File::options();
             options.write(true).create(true).truncate(true).mode(0o600);
@@ -396,7 +374,7 @@ impl SealedShard {
     /// # Errors
     /// [`SealedFileError`], if its head cannot be used.
     pub fn rows_of(path: &Path, load: &LoadAs) -> Result<u64, SealedFileError> {
-        Ok(SealedInfo::open(path, load)?.0.rows)
+        Ok(SealedInfo::open(path, load)?.0.spec.rows)
     }
 
     /// Loads a file that [`SealedShard::save`] wrote, as a new region. Length and digests are
@@ -407,7 +385,7 @@ impl SealedShard {
     pub fn load(path: &Path, pool: &Arc<Pool>, load: &LoadAs) -> Result<Self, SealedFileError> {
         let (info, mut file) = SealedInfo::open(path, load)?;
         let ids = info.read_ids(&file, path, pool)?;
-        let mut builder = SealedBuilder::new(pool, &info.spec(load))?;
+        let mut builder = SealedBuilder::new(pool, &info.spec)?;
         *builder.ids_mut() = ids;
         let chunks = builder
             .content_mut()
@@ -431,11 +409,9 @@ impl SealedShard {
 /// The metadata that precedes a sealed file's content.
 #[derive(Debug)]
 pub(super) struct SealedInfo {
-    pub(super) rows: u64,
-    pub(super) row_bytes: u32,
-    pub(super) keyed: bool,
+    /// The parameters of the shard that the file becomes.
+    pub(super) spec: SealedSpec,
     pub(super) digests: Digests,
-    planes: Vec<PlaneLayout>,
     /// The byte range of the string ids in the file.
     pub(super) ids: Range<u64>,
 }
@@ -455,30 +431,19 @@ impl SealedInfo {
             });
         }
         let (head, digests) = read_head(&mut file, path, length, &header)?;
-        let info = Self {
-            rows: head.rows.get(),
-            row_bytes: head.row_bytes.get(),
-            keyed: head.keyed.get() == 1,
-            digests,
-            planes: header.planes,
-            ids: length - head.ids_bytes.get()..length,
-        };
-        Ok((info, file))
-    }
-
-    /// The parameters of the shard that the file becomes.
-    pub(super) fn spec(&self, load: &LoadAs) -> SealedSpec {
-        SealedSpec {
+        let spec = SealedSpec {
             cluster: load.cluster,
             shard: load.shard,
             region: load.region,
             generation: load.generation,
-            row_bytes: self.row_bytes,
-            rows: self.rows,
-            keyed: self.keyed,
+            row_bytes: head.row_bytes.get(),
+            rows: head.rows.get(),
+            keyed: head.keyed.get() == 1,
             seed: load.seed,
-            planes: self.planes.clone(),
-        }
+            planes: header.planes,
+        };
+        let ids = length - head.ids_bytes.get()..length;
+        Ok((Self { spec, digests, ids }, file))
     }
 
     /// Reads and checks the string ids.
@@ -601,10 +566,8 @@ fn read_digests(file: &mut File, path: &Path, head: Head) -> Result<Digests, Sea
         );
         return Err(damaged(path, why));
     }
-    let chunks = digests
-        .chunks_exact(4)
-        .map(|crc| u32::from_le_bytes(crc.try_into().expect("four bytes")))
-        .collect();
+    let (crcs, _) = digests.as_chunks();
+    let chunks = crcs.iter().copied().map(u32::from_le_bytes).collect();
     let keyed = head.keyed.get() == 1;
     let stride = plan::sealed_stride(head.row_bytes.get(), keyed);
     let digests = Digests::of_chunks(chunks, head.rows.get(), stride, keyed);

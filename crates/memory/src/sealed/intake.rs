@@ -9,7 +9,7 @@ use mneme_host::{clock, disk, yielding};
 use mneme_proto::limits::DIGEST_CHUNK_BYTES;
 
 use super::content_offset;
-use super::disk::{DiskFile, SharedDisk, TemporaryName, allocate};
+use super::disk::{DiskFile, SharedDisk, TemporaryName};
 use super::file::evict;
 use crate::limits::{EARLY_WRITE_MAX, WRITE_BACK_BYTES};
 
@@ -53,14 +53,12 @@ const fn slab_offset(slab: &[u8]) -> u64 {
 impl Intake {
     /// Begins again, with a file of the temporary name `path` whose room is reserved.
     pub(super) fn with_file(slab: &[u8], path: &Path, shared: &Arc<SharedDisk>) -> Self {
-        let file = TemporaryName::create(path.to_owned()).and_then(|(name, file)| {
-            allocate(&file, path, slab_offset(slab) + slab.len() as u64)?;
-            Ok(EarlyFile {
-                name,
-                file: DiskFile::new(file, shared),
-                bytes: 0,
-                is_slow: false,
-            })
+        let bytes = slab_offset(slab) + slab.len() as u64;
+        let file = TemporaryName::create(path.to_owned(), bytes).map(|(name, file)| EarlyFile {
+            name,
+            file: DiskFile::new(file, shared),
+            bytes: 0,
+            is_slow: false,
         });
         Self {
             file: file.ok(),

@@ -36,7 +36,7 @@ use crate::index::Table;
 use crate::keys::{KeySource, StagedRead};
 use crate::layout::buckets::{CandidateBuckets, Probe};
 use crate::layout::header::{LiveHeader, PlaneLayout, RegionHeader, RegionState};
-use crate::layout::words;
+use crate::layout::{plan, words};
 use crate::limits::{HEADER_PAGE_BYTES, PREFETCH_ROWS};
 use crate::mutable::{BatchOutcome, Gone, ReadError, check_buffers, status_byte};
 use crate::pool::Pool;
@@ -76,6 +76,22 @@ pub struct SealedSpec {
     pub seed: u64,
     /// Planes of a row.
     pub planes: Vec<PlaneLayout>,
+}
+
+impl SealedSpec {
+    const fn stride(&self) -> u64 {
+        plan::sealed_stride(self.row_bytes, self.keyed)
+    }
+
+    /// The size of the shard's index in `pool`; 0 for a dense shard.
+    fn index_bytes(&self, pool: &Pool) -> u64 {
+        let bytes = pool.rounded(plan::sealed_index_bytes(self.rows));
+        if self.keyed { bytes } else { 0 }
+    }
+
+    fn region_name(&self) -> String {
+        format!("mneme sealed {} region {}", self.shard, self.region)
+    }
 }
 
 /// Digests of a sealed shard's contents: what two replicas compare before they are published.
@@ -441,19 +457,12 @@ impl SealedShard {
     }
 
     /// Key (or local row) and row of each slot of a shard in memory, in order.
-    pub fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
-        self.iter_from(0)
-    }
-
-    /// [`SealedShard::iter`] from slot `slot` on.
     ///
     /// # Panics
     /// If the rows are on disk, from where [`SealedShard::each_from`] reads them.
-    pub fn iter_from(&self, slot: u64) -> impl Iterator<Item = (u64, &[u8])> {
-        let inner = &*self.inner;
-        assert!(inner.disk.is_none(), "the rows are on disk");
-        let first = slot.min(inner.rows);
-        self.rows_in(&inner.content()[first as usize * inner.stride..], first)
+    pub fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        assert!(self.disk().is_none(), "the rows are on disk");
+        self.rows_in(self.inner.content(), 0)
     }
 
     /// Calls `each` with the key (or local row) and the row of up to `most` slots from `slot` on,

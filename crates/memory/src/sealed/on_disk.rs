@@ -25,9 +25,8 @@ impl SealedShard {
     ) -> Result<Self, SealedFileError> {
         let (info, file) = SealedInfo::open(path, load)?;
         let ids = info.read_ids(&file, path, pool)?;
-        let spec = info.spec(load);
-        let rows = DiskRows::open(path, &spec, &info.digests, pool, shared)?;
-        let mut builder = SealedBuilder::without_slab(pool, &spec)?;
+        let rows = DiskRows::open(path, &info.spec, &info.digests, pool, shared)?;
+        let mut builder = SealedBuilder::without_slab(pool, &info.spec)?;
         *builder.ids_mut() = ids;
         Ok(builder.finish_with(rows))
     }

@@ -16,7 +16,7 @@ pub(crate) fn are_limited() -> bool {
 /// mappings.
 #[must_use]
 pub fn free_bytes(private: bool) -> Option<u64> {
-    let used = |label| super::proc_bytes("/proc/self/status", label).unwrap_or(0);
+    let used = |label| mneme_host::proc_bytes("/proc/self/status", label).unwrap_or(0);
     limits()
         .filter(|(_, label)| private || *label != "VmData:")
         .map(|(limit, label)| limit.saturating_sub(used(label)))

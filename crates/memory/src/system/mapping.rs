@@ -80,15 +80,8 @@ impl Mapping {
     pub(crate) fn window(bytes: u64) -> io::Result<Self> {
         let extent = EXTENT_BYTES as usize;
         let kept = length(bytes)?;
-        let bytes = kept + extent;
-        // SAFETY: the system chooses addresses that are free.
-        let base =
-            unsafe { mmap_anonymous(null_mut(), bytes, ProtFlags::empty(), MapFlags::PRIVATE) }?;
-        let mut around = Self {
-            base: base.cast(),
-            bytes,
-        };
-        around.keep(base.addr().wrapping_neg() % extent, kept);
+        let mut around = Self::without_file(kept + extent, ProtFlags::empty(), MapFlags::PRIVATE)?;
+        around.keep(around.base.addr().wrapping_neg() % extent, kept);
         Ok(around)
     }
 
@@ -125,18 +118,17 @@ impl Mapping {
         if huge {
             flags |= MapFlags::HUGETLB | MapFlags::HUGE_2MB;
         }
-        // SAFETY: the system chooses addresses that are free.
-        let base = unsafe { mmap_anonymous(null_mut(), bytes, Access::Write.prot(), flags) }?;
-        let base = base.cast();
-        Ok(Self { base, bytes }.not_dumped())
+        Self::without_file(bytes, Access::Write.prot(), flags).map(Self::not_dumped)
     }
 
     /// Maps anonymous memory that stays shared with forked children.
     pub(crate) fn inherited(bytes: usize) -> io::Result<Self> {
-        let prot = Access::Write.prot();
-        // SAFETY: the system chooses addresses that are free.
-        let base = unsafe { mmap_anonymous(null_mut(), bytes, prot, MapFlags::SHARED) }?;
-        let base = base.cast();
+        Self::without_file(bytes, Access::Write.prot(), MapFlags::SHARED)
+    }
+
+    fn without_file(bytes: usize, prot: ProtFlags, flags: MapFlags) -> io::Result<Self> {
+        // SAFETY: the system chooses addresses that are free, because no caller passes `FIXED`.
+        let base = unsafe { mmap_anonymous(null_mut(), bytes, prot, flags) }?.cast();
         Ok(Self { base, bytes })
     }
 

@@ -175,12 +175,8 @@ fn movable_percent(zoneinfo: &str, node: u32) -> Option<u64> {
 }
 
 fn text(folder: &Path, name: &str) -> Option<String> {
-    Some(
-        fs::read_to_string(folder.join(name))
-            .ok()?
-            .trim()
-            .to_owned(),
-    )
+    let text = fs::read_to_string(folder.join(name)).ok()?;
+    Some(text.trim().to_owned())
 }
 
 fn link_name(link: &Path) -> Option<String> {

@@ -80,13 +80,10 @@ fn dense_is_filled_at_creation_and_refuses_rows_out_of_range() {
         assert_eq!(writer.locate(row), None);
     }
     let slot = writer.locate(7).unwrap();
-    writer.update(slot, |row, state| {
-        row[0] = 0xAA;
-        state[0] = 0xBB;
-    });
+    writer.write(slot, &[0xAA; 12], &vec![0xBB; writer.state_bytes()]);
     assert!(!writer.delete(7));
     assert_eq!((writer.row(slot)[0], writer.state(slot)[0]), (0xAA, 0xBB));
-    assert_eq!(writer.iter().count(), 1000);
+    assert_eq!(writer.iter_from(0).count(), 1000);
     assert_eq!(writer.header().kind, LayoutKind::MutableDense);
     assert_eq!(writer.header().rows, 1000);
     assert_eq!(
@@ -221,7 +218,7 @@ fn growth_under_readers_misses_nothing() {
     });
     assert!(reads.load(Ordering::Relaxed) > 4);
     assert_eq!(writer.len(), KEYS);
-    assert_eq!(writer.iter().count() as u64, KEYS);
+    assert_eq!(writer.iter_from(0).count() as u64, KEYS);
     let planned = plan::mutable_bytes(KEYS, 32, 0, true);
     let used = writer.bytes();
     // The index may still be growing, in which case the old and the new table both take memory.
@@ -453,10 +450,8 @@ fn apply(
         Step::Write(key, value) => {
             prop_assert_eq!(writer.locate(key).is_some(), model.contains_key(&key));
             if let Some(slot) = writer.locate(key) {
-                writer.update(slot, |row, state| {
-                    row.fill(value);
-                    state.fill(!value);
-                });
+                let state = vec![!value; writer.state_bytes()];
+                writer.write(slot, &vec![value; writer.row_bytes()], &state);
                 model.insert(key, value);
             }
         }
@@ -506,7 +501,7 @@ proptest! {
             result
         })?;
         let mut seen = HashMap::new();
-        for (key, row, state) in &writer {
+        for (key, row, state) in writer.iter_from(0) {
             prop_assert!(row.iter().all(|b| *b == row[0]) && state.iter().all(|b| *b == !row[0]));
             prop_assert!(seen.insert(key, row[0]).is_none(), "key {} twice", key);
         }

@@ -255,7 +255,8 @@ fn files_come_back_or_are_refused_by_name() {
         assert!(again.iter().eq(shard.iter()));
         drop(again);
         let mut out = Vec::new();
-        shard.write_to(&mut out).unwrap();
+        let append = |piece: &[u8], _| std::io::Write::write_all(&mut out, piece);
+        shard.image().each_piece(&shard, append).unwrap();
         assert_eq!(out, std::fs::read(&path).unwrap());
         drop(shard);
 

@@ -141,18 +141,6 @@ impl DiskRows {
     }
 }
 
-/// Reserves the first `bytes` of a file on the disk, if the file system can do that.
-pub(in crate::sealed) fn allocate(
-    file: &File,
-    path: &Path,
-    bytes: u64,
-) -> Result<(), SealedFileError> {
-    match mneme_host::disk::allocate(file, 0, bytes) {
-        Ok(_) => Ok(()),
-        Err(error) => Err(io_at("allocating", path)(error.into())),
-    }
-}
-
 /// Writes rows into a sealed file in any order, and writes the block checksums in file order.
 ///
 /// Blocks are read back as soon as all rows up to them have arrived. In a load that is roughly in
@@ -180,13 +168,9 @@ impl DiskWriter {
         pool: &Arc<Pool>,
         shared: &Arc<SharedDisk>,
     ) -> Result<Self, SealedFileError> {
-        let (name, checksums) = TemporaryName::create(with_suffix(path, ".sums.partial"))?;
         let index_bytes = u64::from(shape.key_bytes > 0) * shape.rows * ENTRY_BYTES;
-        allocate(
-            &checksums,
-            &name.0,
-            checksum_offset(shape.blocks()) + index_bytes,
-        )?;
+        let bytes = checksum_offset(shape.blocks()) + index_bytes;
+        let (name, checksums) = TemporaryName::create(with_suffix(path, ".sums.partial"), bytes)?;
         Ok(Self {
             shape,
             file,
@@ -206,8 +190,8 @@ impl DiskWriter {
         shared: &Arc<SharedDisk>,
     ) -> Result<Self, SealedFileError> {
         let shape = Shape::of(spec);
-        let (name, file) = TemporaryName::create(path.to_owned())?;
-        allocate(&file, path, shape.in_file(0..shape.blocks()).end)?;
+        let bytes = shape.in_file(0..shape.blocks()).end;
+        let (name, file) = TemporaryName::create(path.to_owned(), bytes)?;
         // Reading ahead would fill the page cache with the zeros of rows that have not arrived.
         advise(&file, 0..0, Advice::Random);
         let mut writer = Self::new(path, DiskFile::new(file, shared), shape, pool, shared)?;
@@ -256,10 +240,8 @@ impl DiskWriter {
             if let Some(index) = index {
                 for slot in from.div_ceil(shape.stride)..to.div_ceil(shape.stride) {
                     let key = piece[(slot * shape.stride - from) as usize..].first_chunk();
-                    index.set(
-                        slot,
-                        u64::from_le_bytes(*key.expect("slots are whole words")),
-                    );
+                    let key = key.expect("slots are whole words");
+                    index.set(slot, u64::from_le_bytes(*key));
                 }
             }
             if to.is_multiple_of(WRITE_BACK_BYTES as u64) {

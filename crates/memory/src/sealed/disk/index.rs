@@ -42,11 +42,8 @@ impl KeyIndex {
     /// An empty index with memory for `rows` keys (I-12).
     pub(super) fn new(pool: &Arc<Pool>, rows: u64) -> Result<Self, PoolError> {
         if rows > u32::MAX.into() {
-            return Err(PoolError::TooLarge {
-                what: "rows of one hashed shard on disk",
-                asked: rows,
-                limit: u32::MAX.into(),
-            });
+            let what = "rows of one hashed shard on disk";
+            return Err(PoolError::too_large(what, rows, u32::MAX.into()));
         }
         Ok(Self {
             _charge: Charge::new(pool, plan::disk_index_bytes(rows, true))?,

@@ -52,11 +52,8 @@ impl DiskRows {
     /// Drops a block from the page cache.
     pub(super) fn evict(&self, block: u64) {
         let start = self.offset_of(block);
-        advise(
-            &self.file.load(),
-            start..start + BLOCK_BYTES,
-            Advice::DontNeed,
-        );
+        let bytes = start..start + BLOCK_BYTES;
+        advise(&self.file.load(), bytes, Advice::DontNeed);
     }
 
     /// Whether a block matches its checksum when it is read from the disk again.

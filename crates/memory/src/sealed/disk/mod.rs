@@ -13,8 +13,6 @@ mod index;
 mod mend;
 mod reads;
 
-pub(super) use checksums::allocate;
-
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, IoSliceMut};
@@ -97,9 +95,9 @@ impl SharedDisk {
         caches.retain(|(_, cache)| cache.strong_count() > 0);
         for (row_bytes, cache) in &*caches {
             let share = self.hot_bytes.load(Ordering::Relaxed) / caches.len() as u64;
-            cache
-                .upgrade()
-                .inspect(|cache| cache.store(RowCache::growing(share, *row_bytes).into()));
+            if let Some(cache) = cache.upgrade() {
+                cache.store(RowCache::growing(share, *row_bytes).into());
+            }
         }
     }
 
@@ -181,7 +179,7 @@ impl Shape {
             rows: spec.rows,
             row_bytes: spec.row_bytes as usize,
             key_bytes: if spec.keyed { KEY_BYTES } else { 0 },
-            stride: plan::sealed_stride(spec.row_bytes, spec.keyed),
+            stride: spec.stride(),
         }
     }
 
@@ -211,12 +209,15 @@ impl Shape {
 pub(super) struct TemporaryName(pub(super) PathBuf);
 
 impl TemporaryName {
-    pub(super) fn create(path: PathBuf) -> Result<(Self, File), SealedFileError> {
+    /// Creates a file, and reserves its first `bytes` on the disk if the file system can do that.
+    pub(super) fn create(path: PathBuf, bytes: u64) -> Result<(Self, File), SealedFileError> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(true);
         let file = options.mode(0o600).open(&path);
         let file = file.map_err(io_at("creating", &path))?;
-        Ok((Self(path), file))
+        let name = Self(path);
+        disk::allocate(&file, 0, bytes).map_err(|e| io_at("allocating", &name.0)(e.into()))?;
+        Ok((name, file))
     }
 }
 
