@@ -46,10 +46,8 @@ pub struct HostPort {
 enum Host {
     /// A name or an IPv4 address.
     Name(String),
-    V6 {
-        ip: Ipv6Addr,
-        zone: Option<String>,
-    },
+    /// An IPv6 address and its zone.
+    V6(Ipv6Addr, Option<String>),
 }
 
 impl HostPort {
@@ -58,11 +56,8 @@ impl HostPort {
     pub fn host(&self) -> String {
         match &self.host {
             Host::Name(name) => name.clone(),
-            Host::V6 { ip, zone: None } => ip.to_string(),
-            Host::V6 {
-                ip,
-                zone: Some(zone),
-            } => format!("{ip}%{zone}"),
+            Host::V6(ip, None) => ip.to_string(),
+            Host::V6(ip, Some(zone)) => format!("{ip}%{zone}"),
         }
     }
 
@@ -90,7 +85,7 @@ impl HostPort {
                 }
                 Ok(found)
             }
-            Host::V6 { ip, zone } => {
+            Host::V6(ip, zone) => {
                 let scope = zone.as_deref().map_or(Ok(0), scope_of)?;
                 Ok(vec![SocketAddrV6::new(*ip, self.port, 0, scope).into()])
             }
@@ -114,10 +109,10 @@ impl From<SocketAddr> for HostPort {
     fn from(addr: SocketAddr) -> Self {
         let host = match addr {
             SocketAddr::V4(v4) => Host::Name(v4.ip().to_string()),
-            SocketAddr::V6(v6) => Host::V6 {
-                ip: *v6.ip(),
-                zone: (v6.scope_id() != 0).then(|| v6.scope_id().to_string()),
-            },
+            SocketAddr::V6(v6) => {
+                let zone = (v6.scope_id() != 0).then(|| v6.scope_id().to_string());
+                Host::V6(*v6.ip(), zone)
+            }
         };
         Self {
             host,
@@ -130,7 +125,7 @@ impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.host {
             Host::Name(name) => write!(f, "{name}:{}", self.port),
-            Host::V6 { .. } => write!(f, "[{}]:{}", self.host(), self.port),
+            Host::V6(..) => write!(f, "[{}]:{}", self.host(), self.port),
         }
     }
 }
@@ -139,75 +134,55 @@ impl FromStr for HostPort {
     type Err = AddrError;
 
     fn from_str(addr: &str) -> Result<Self, AddrError> {
-        if let Some(rest) = addr.strip_prefix('[') {
-            let (inside, after) = rest.split_once(']').ok_or_else(|| AddrError::Host {
-                addr: addr.into(),
-                host: addr.into(),
-            })?;
-            let port = match after.strip_prefix(':') {
-                Some(port) => port_of(addr, port)?,
-                None if after.is_empty() => return Err(AddrError::NoPort(addr.into())),
-                None => {
-                    return Err(AddrError::Port {
-                        addr: addr.into(),
-                        port: after.into(),
-                    });
-                }
-            };
-            return Ok(Self {
-                host: v6_of(addr, inside)?,
-                port,
-            });
-        }
-        let (host, port) = addr
-            .rsplit_once(':')
-            .ok_or_else(|| AddrError::NoPort(addr.into()))?;
-        if host.contains(':') {
-            return Err(AddrError::Ambiguous(addr.into()));
-        }
-        let port = port_of(addr, port)?;
+        let no_port = || AddrError::NoPort(addr.into());
+        let bad_host = |host: &str| AddrError::Host {
+            addr: addr.into(),
+            host: host.into(),
+        };
+        let bad_port = |port: &str| AddrError::Port {
+            addr: addr.into(),
+            port: port.into(),
+        };
+        let (text, port, host) = if let Some(rest) = addr.strip_prefix('[') {
+            let (inside, after) = rest.split_once(']').ok_or_else(|| bad_host(addr))?;
+            if after.is_empty() {
+                return Err(no_port());
+            }
+            let port = after.strip_prefix(':').ok_or_else(|| bad_port(after))?;
+            (inside, port, v6_of(inside))
+        } else {
+            let (name, port) = addr.rsplit_once(':').ok_or_else(no_port)?;
+            if name.contains(':') {
+                return Err(AddrError::Ambiguous(addr.into()));
+            }
+            (name, port, name_of(name))
+        };
         Ok(Self {
-            host: name_of(addr, host)?,
-            port,
+            port: port_of(port).ok_or_else(|| bad_port(port))?,
+            host: host.ok_or_else(|| bad_host(text))?,
         })
     }
 }
 
-fn port_of(addr: &str, port: &str) -> Result<u16, AddrError> {
-    let wrong = || AddrError::Port {
-        addr: addr.into(),
-        port: port.into(),
-    };
-    if !port.bytes().all(|b| b.is_ascii_digit()) {
-        return Err(wrong());
-    }
-    port.parse().map_err(|_| wrong())
+fn port_of(port: &str) -> Option<u16> {
+    // `parse` alone would accept a leading `+`.
+    let is_numeric = port.bytes().all(|b| b.is_ascii_digit());
+    port.parse().ok().filter(|_| is_numeric)
 }
 
-fn v6_of(addr: &str, inside: &str) -> Result<Host, AddrError> {
-    let wrong = || AddrError::Host {
-        addr: addr.into(),
-        host: inside.into(),
-    };
-    let (ip, zone) = match inside.split_once('%') {
+fn v6_of(text: &str) -> Option<Host> {
+    let (ip, zone) = match text.split_once('%') {
         Some((ip, zone)) if is_name(zone) => (ip, Some(zone.to_owned())),
-        Some(_) => return Err(wrong()),
-        None => (inside, None),
+        Some(_) => return None,
+        None => (text, None),
     };
-    let ip = ip.parse().map_err(|_| wrong())?;
-    Ok(Host::V6 { ip, zone })
+    ip.parse().ok().map(|ip| Host::V6(ip, zone))
 }
 
-fn name_of(addr: &str, host: &str) -> Result<Host, AddrError> {
+fn name_of(host: &str) -> Option<Host> {
     let numeric = host.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     let wrong_v4 = numeric && host.parse::<std::net::Ipv4Addr>().is_err();
-    if !is_name(host) || wrong_v4 {
-        return Err(AddrError::Host {
-            addr: addr.into(),
-            host: host.into(),
-        });
-    }
-    Ok(Host::Name(host.to_owned()))
+    (is_name(host) && !wrong_v4).then(|| Host::Name(host.to_owned()))
 }
 
 fn is_name(name: &str) -> bool {

@@ -25,10 +25,8 @@ pub fn advertised(bound: SocketAddr, told: Option<&HostPort>) -> Result<String, 
     if !bound.ip().is_unspecified() {
         return Ok(bound.to_string());
     }
-    match BEYOND
-        .iter()
-        .find_map(|beyond| route_from(*beyond, bound.is_ipv4()))
-    {
+    let reachable = |beyond: &IpAddr| beyond.is_ipv4() || bound.is_ipv6();
+    match BEYOND.into_iter().filter(reachable).find_map(route_from) {
         Some(ip) => Ok(SocketAddr::new(ip, bound.port()).to_string()),
         None => Err(format!(
             "cannot tell others to reach this process at {bound}, and this host has no route to \
@@ -37,10 +35,7 @@ pub fn advertised(bound: SocketAddr, told: Option<&HostPort>) -> Result<String, 
     }
 }
 
-fn route_from(beyond: IpAddr, v4_only: bool) -> Option<IpAddr> {
-    if v4_only && beyond.is_ipv6() {
-        return None;
-    }
+fn route_from(beyond: IpAddr) -> Option<IpAddr> {
     let any: IpAddr = match beyond {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),

@@ -92,10 +92,7 @@ impl BusyPoll {
     /// Whether the thread should poll again instead of sleeping.
     #[doc(hidden)]
     pub fn may_poll(&self) -> bool {
-        self.is_polling(self.now_ns())
-    }
-
-    fn is_polling(&self, now_ns: u64) -> bool {
+        let now_ns = self.now_ns();
         self.waits.is_short() && self.waits.is_polling(now_ns)
     }
 
@@ -132,9 +129,8 @@ impl Waits {
     fn new(bound_ns: u64) -> Self {
         Self {
             bound_ns,
-            usual_ns: AtomicU64::new(0),
             began_ns: AtomicU64::new(NOT_WAITING),
-            paused_until_ns: AtomicU64::new(0),
+            ..Self::default()
         }
     }
 
@@ -235,7 +231,7 @@ mod tests {
         let poll = BusyPoll::new(Duration::from_secs(3600));
         let is_woken = || std::pin::pin!(poll.begun.notified()).enable();
         poll.begin_direct();
-        assert!(poll.is_polling(poll.now_ns()) && !is_woken());
+        assert!(poll.may_poll() && !is_woken());
         poll.begin();
         assert!(is_woken());
     }

@@ -84,6 +84,10 @@ pub enum NetError {
 }
 
 impl NetError {
+    pub(crate) fn socket(addr: SocketAddr) -> impl Fn(io::Error) -> Self + Copy {
+        move |source| Self::Socket { addr, source }
+    }
+
     /// Whether the link is unusable, so that dialing a new one may help.
     #[must_use]
     pub const fn is_link_lost(&self) -> bool {

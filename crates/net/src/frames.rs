@@ -14,16 +14,18 @@ use crate::error::NetError;
 use crate::limits::CHUNKS_PER_READ;
 
 /// Why no frame could be read.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub(crate) enum ReadFault {
     /// The stream broke.
-    Stream(ReadError),
+    Stream(#[from] ReadError),
     /// The received bytes are not a valid frame.
-    Frame(BadFrame),
+    Frame(#[from] BadFrame),
 }
 
 /// Describes an invalid frame.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{error}")]
 pub(crate) struct BadFrame {
     /// The request id, or 0 if it could not be read.
     pub(crate) request: u64,
@@ -35,18 +37,6 @@ impl BadFrame {
     /// Whether the frame's checksum does not match.
     pub(crate) const fn is_damage(&self) -> bool {
         matches!(self.error, FrameError::Crc { .. })
-    }
-}
-
-impl From<ReadError> for ReadFault {
-    fn from(error: ReadError) -> Self {
-        Self::Stream(error)
-    }
-}
-
-impl From<BadFrame> for ReadFault {
-    fn from(bad: BadFrame) -> Self {
-        Self::Frame(bad)
     }
 }
 
@@ -76,8 +66,7 @@ pub(crate) async fn read_frame(
     }
     body.flush(&mut small);
     let Some((header, kind)) = head else {
-        let why = format!("the stream ended after {} B of its header", body.len());
-        return Err(malformed(0, why).into());
+        return Err(wrong_length(None, body.len()).into());
     };
     check_length(&header, body.len(), u32::ne)?;
     if is_checked(kind) {
@@ -152,10 +141,21 @@ fn check_length(
 ) -> Result<(), BadFrame> {
     let claimed = header.body_bytes.get();
     if wrong(&u32::try_from(received).unwrap_or(u32::MAX), &claimed) {
-        let why = format!("its header claims a body of {claimed} B, {received} B came");
-        return Err(malformed(header.request.get(), why));
+        return Err(wrong_length(Some(header), FRAME_HEADER_BYTES + received));
     }
     Ok(())
+}
+
+/// The error for a frame of which `arrived` bytes were received, though it has another length.
+pub(crate) fn wrong_length(header: Option<&FrameHeader>, arrived: usize) -> BadFrame {
+    let Some(header) = header else {
+        let why = format!("the stream ended after {arrived} B of its header");
+        return malformed(0, why);
+    };
+    let claimed = header.body_bytes;
+    let came = arrived - FRAME_HEADER_BYTES;
+    let why = format!("its header claims a body of {claimed} B, {came} B came");
+    malformed(header.request.get(), why)
 }
 
 pub(crate) fn malformed(request: u64, why: String) -> BadFrame {

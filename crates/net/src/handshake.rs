@@ -90,22 +90,17 @@ pub(crate) async fn read_greeting(
     let mut stream = stream.map_err(GreetingFault::Lost)?;
     let mut bytes = [0; GREETING_BYTES];
     match stream.read_exact(&mut bytes).await {
-        Ok(()) => {}
+        Ok(()) if bytes[..4] == FRAME_MAGIC => {}
         Err(ReadExactError::ReadError(quinn::ReadError::ConnectionLost(error))) => {
             return Err(GreetingFault::Lost(error));
         }
-        Err(_) => return Err(GreetingFault::Fault(HandshakeFault::NoCommonProtocol)),
+        _ => return Err(GreetingFault::Fault(HandshakeFault::NoCommonProtocol)),
     }
     let theirs = u16::from_le_bytes([bytes[4], bytes[5]]);
-    if bytes[..4] != FRAME_MAGIC {
-        return Err(GreetingFault::Fault(HandshakeFault::NoCommonProtocol));
-    }
     if agreed(connection) != Some(theirs) || !may_speak(role, theirs) {
         let ours = WIRE_VERSION;
-        return Err(GreetingFault::Fault(HandshakeFault::Version {
-            theirs,
-            ours,
-        }));
+        let fault = HandshakeFault::Version { theirs, ours };
+        return Err(GreetingFault::Fault(fault));
     }
     Ok(theirs)
 }

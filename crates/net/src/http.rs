@@ -18,7 +18,7 @@ use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{MethodRouter, get};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
@@ -30,7 +30,7 @@ use mneme_host::clock;
 use mneme_host::sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{AbortHandle, JoinHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinSet};
 
 use crate::background::boxed;
 use crate::limits::{HTTP_ACCEPT_PAUSE, HTTP_CONNECTIONS_MAX, HTTP_HEADER_TIMEOUT};
@@ -66,7 +66,7 @@ pub trait Probe: Send + Sync + 'static {
 #[derive(Debug)]
 pub struct HttpServer {
     addr: SocketAddr,
-    task: JoinHandle<Infallible>,
+    _task: JoinSet<Infallible>,
 }
 
 impl HttpServer {
@@ -87,30 +87,25 @@ impl HttpServer {
         let listener = TcpListener::bind(listen).await?;
         let addr = listener.local_addr()?;
         let mut router = Router::new()
-            .route("/livez", get(life))
-            .route("/readyz", get(health))
-            .route("/readyz/copies", get(copies))
-            .route("/healthz", get(health))
+            .route("/livez", check(|probe| probe.life()))
+            .route("/readyz", check(|probe| probe.health()))
+            .route("/readyz/copies", check(|probe| probe.copies()))
+            .route("/healthz", check(|probe| probe.health()))
             .route("/metrics", get(metrics))
             .with_state(probe);
         if addr.ip().is_loopback() {
             router = router.layer(from_fn(for_this_host));
         }
         let plain = |stream| -> Handshake { Box::pin(async { Ok(Box::new(stream) as _) }) };
-        let task = tokio::spawn(boxed(serve(listener, router, header_timeout, plain)));
-        Ok(Self { addr, task })
+        let mut task = JoinSet::new();
+        task.spawn(boxed(serve(listener, router, header_timeout, plain)));
+        Ok(Self { addr, _task: task })
     }
 
     /// The address that the listener is bound to.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.addr
-    }
-}
-
-impl Drop for HttpServer {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 
@@ -195,23 +190,14 @@ async fn serve_one(
     served.await.map_err(io::Error::other)
 }
 
-async fn life(State(probe): State<Arc<dyn Probe>>) -> impl IntoResponse {
-    status(probe.life())
-}
-
-async fn health(State(probe): State<Arc<dyn Probe>>) -> impl IntoResponse {
-    status(probe.health())
-}
-
-async fn copies(State(probe): State<Arc<dyn Probe>>) -> impl IntoResponse {
-    status(probe.copies())
-}
-
-fn status(well: Result<(), String>) -> (StatusCode, String) {
-    match well {
-        Ok(()) => (StatusCode::OK, "ok\n".to_string()),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
-    }
+/// A route that answers with the result of `ask`.
+fn check(ask: fn(&dyn Probe) -> Result<(), String>) -> MethodRouter<Arc<dyn Probe>> {
+    get(move |State(probe): State<Arc<dyn Probe>>| async move {
+        match ask(&*probe) {
+            Ok(()) => (StatusCode::OK, "ok\n".to_string()),
+            Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+        }
+    })
 }
 
 async fn metrics(State(probe): State<Arc<dyn Probe>>) -> impl IntoResponse {

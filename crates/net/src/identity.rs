@@ -168,30 +168,18 @@ impl Reloader {
             return Reload::Unchanged;
         }
         let loaded = Identity::load_at(&current.dir, wall).and_then(|new| {
-            let next = new.certificate();
-            let own = current.certificate();
-            let why = if next.principal != own.principal {
-                format!(
-                    "names {}, this process is {}",
-                    next.principal, own.principal
-                )
-            } else if next.tenant != own.tenant {
+            let own = current.principal();
+            let why = if new.principal() != own {
+                format!("names {}, this process is {own}", new.principal())
+            } else if new.certificate.tenant != current.certificate.tenant {
                 "names another tenant: restart this process to use it".into()
             } else {
                 return Ok(new);
             };
             Err(CertError::content(&current.dir.join(CERT_FILE), why))
         });
-        match loaded {
-            Ok(new) => {
-                self.refused = None;
-                Reload::Changed(new)
-            }
-            Err(error) => {
-                self.refused = Some(stamp);
-                Reload::Refused(error)
-            }
-        }
+        self.refused = loaded.is_err().then_some(stamp);
+        loaded.map_or_else(Reload::Refused, Reload::Changed)
     }
 }
 
@@ -200,12 +188,9 @@ fn stamp_of(dir: &Path) -> Result<Stamp, CertError> {
     let mut stamp = Stamp::default();
     for (slot, file) in stamp.iter_mut().zip([CA_FILE, CERT_FILE, KEY_FILE]) {
         let path = dir.join(file);
-        let meta = fs::metadata(&path).map_err(|e| CertError::file(&path, e))?;
-        *slot = (
-            meta.mtime() * 1_000_000_000 + meta.mtime_nsec(),
-            meta.ino(),
-            meta.len(),
-        );
+        let meta = fs::metadata(&path).map_err(CertError::file(&path))?;
+        let modified_ns = meta.mtime() * 1_000_000_000 + meta.mtime_nsec();
+        *slot = (modified_ns, meta.ino(), meta.len());
     }
     Ok(stamp)
 }

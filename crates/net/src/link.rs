@@ -357,11 +357,7 @@ impl Link {
     /// Why the link is closed; `None` while it is open.
     #[must_use]
     pub fn close_reason(&self) -> Option<String> {
-        self.connected()
-            .quic
-            .close_reason()
-            .as_ref()
-            .map(|error| self.reason(error))
+        Some(self.reason(&self.connected().quic.close_reason()?))
     }
 
     /// Waits until the link is closed, and returns the reason.

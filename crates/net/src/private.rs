@@ -54,12 +54,7 @@ pub fn directory(path: &Path, own: impl Fn(&str) -> bool) -> io::Result<()> {
 /// # Errors
 /// The operating system's error if the file cannot be opened.
 pub fn create(path: &Path) -> io::Result<File> {
-    OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(FILE)
-        .open(path)
+    for_writing(FILE).create(true).truncate(true).open(path)
 }
 
 /// Creates an empty file with mode 0600, for other code to open later. An existing file is left as
@@ -68,15 +63,17 @@ pub fn create(path: &Path) -> io::Result<File> {
 /// # Errors
 /// The operating system's error if the file cannot be created.
 pub fn reserve(path: &Path) -> io::Result<()> {
-    let made = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(FILE)
-        .open(path);
-    match made {
+    match for_writing(FILE).create_new(true).open(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     }
+}
+
+/// The options to write a file, which gets `mode` if it is created.
+pub(crate) fn for_writing(mode: u32) -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true).mode(mode);
+    options
 }
 
 /// Whether users other than the owner may read a file.

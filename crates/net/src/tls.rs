@@ -3,7 +3,7 @@
 //! A server is checked by its role and, if the dialer knows it, its name; never by its address. A
 //! resumed session skips these checks; [`crate::resumption`] describes what replaces them.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -25,8 +25,7 @@ use crate::versions::alpn_protocols;
 /// The cryptography in use: ring, AES-128-GCM first (it is the fastest on CPUs with AES, and
 /// as strong as the P-256 certificates).
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
-    let make = || {
+    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
         let mut provider = ring::default_provider();
         provider.cipher_suites = vec![
             ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
@@ -34,8 +33,8 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
             ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
         ];
         Arc::new(provider)
-    };
-    PROVIDER.get_or_init(make).clone()
+    });
+    PROVIDER.clone()
 }
 
 pub(crate) fn signature_algorithms() -> WebPkiSupportedAlgorithms {
@@ -107,18 +106,13 @@ impl From<&Principal> for Expected {
 
 impl Expected {
     /// Checks that `found` has the expected role and name.
-    fn check(&self, found: &Principal) -> Result<(), HandshakeFault> {
+    fn check(&self, found: Principal) -> Result<(), HandshakeFault> {
         if found.role != self.role {
-            return Err(HandshakeFault::Role {
-                wanted: self.role,
-                found: found.clone(),
-            });
+            let wanted = self.role;
+            return Err(HandshakeFault::Role { wanted, found });
         }
-        match &self.name {
-            Some(name) if *name != found.name => Err(HandshakeFault::Name {
-                wanted: name.clone(),
-                found: found.clone(),
-            }),
+        match self.name.clone() {
+            Some(wanted) if wanted != found.name => Err(HandshakeFault::Name { wanted, found }),
             _ => Ok(()),
         }
     }
@@ -159,7 +153,7 @@ impl ServerCertVerifier for ServerCheck {
                 Some(shown) if self.guard.has_revoked(&shown) => Err(HandshakeFault::Revoked {
                     whose: "the peer's",
                 }),
-                Some(shown) => self.expect.check(&shown.principal),
+                Some(shown) => self.expect.check(shown.principal),
                 None => Err(HandshakeFault::NoPrincipal),
             },
             Err(error) => Err(HandshakeFault::of_certificate(&error)),

@@ -43,7 +43,7 @@ impl Members {
         &self,
         member: &HostPort,
         deadline: Instant,
-    ) -> Result<(Link, Hello), AttemptError> {
+    ) -> Result<Hello, AttemptError> {
         let dial = async {
             let link = self
                 .endpoint

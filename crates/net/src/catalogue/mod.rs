@@ -7,7 +7,6 @@ mod maps;
 mod members;
 mod route;
 
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -18,7 +17,7 @@ use mneme_host::sync::lock;
 use mneme_host::{clock, random};
 use mneme_proto::codec::CodecError;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
-use mneme_proto::frame::{FrameError, FrameKind};
+use mneme_proto::frame::FrameKind;
 use mneme_proto::ids::ClusterId;
 use mneme_proto::refusal::Refusal;
 use tokio::sync::Notify;
@@ -28,7 +27,7 @@ use tokio::time::timeout_at;
 use crate::addr::HostPort;
 use crate::background::SingleFlight;
 use crate::endpoint::Endpoint;
-use crate::error::{HandshakeFault, NetError, unanswered};
+use crate::error::{NetError, unanswered};
 use crate::limits::{
     CATALOGUE_BACKOFF, CATALOGUE_BACKOFF_MAX, CATALOGUE_DIAL, CATALOGUE_DOUBT,
     CATALOGUE_KEEP_ALIVE, CATALOGUE_PAUSES, CATALOGUE_QUIET, CATALOGUE_SILENCE, CATALOGUE_SPREAD,
@@ -82,7 +81,7 @@ struct Inner {
     /// term are ignored, because they have missed everything since the rebuild.
     newest: Mutex<Option<(ClusterId, u64)>>,
     link: Mutex<Option<MemberLink>>,
-    dialling: SingleFlight<Result<(), DialError>>,
+    dialling: SingleFlight<Result<(), Arc<AttemptError>>>,
     route: Mutex<Route>,
     /// Wakes the callers that can wait: see [`CatalogueLink::hurry`].
     hurried: Notify,
@@ -122,10 +121,8 @@ impl CatalogueLink {
     /// catalogue of any cluster. It keeps the highest term seen.
     #[must_use]
     pub fn afresh(&self) -> Self {
-        let afresh = Self::new(
-            self.inner.members.endpoint.clone(),
-            self.inner.seeds.clone(),
-        );
+        let endpoint = self.inner.members.endpoint.clone();
+        let afresh = Self::new(endpoint, self.inner.seeds.clone());
         *lock(&afresh.inner.newest) = *lock(&self.inner.newest);
         afresh
     }
@@ -246,9 +243,8 @@ impl CatalogueLink {
                     // Keep the previous error, which says more than "deadline exceeded".
                     Err(AttemptError::Net(NetError::Deadline { .. }))
                         if clock::now() >= deadline => {}
-                    Err(AttemptError::Net(error)) => last = error.to_string(),
-                    Err(AttemptError::Member(why)) => last = why,
                     Err(AttemptError::Codec(error)) => return Err(error.into()),
+                    Err(error) => last = error.to_string(),
                 }
                 let _ = timeout_at(deadline.into(), self.pause(pace, failures, lost)).await;
                 failures += 1;
@@ -262,23 +258,16 @@ impl CatalogueLink {
 
     /// Waits until the next attempt is due.
     async fn pause(&self, pace: Pace, failures: u32, lost: bool) {
-        // The first failure is mostly a redirection to the leader.
-        if pace == Pace::Spread
-            && if lost {
-                self.live().is_none()
-            } else {
-                failures > 0
-            }
-        {
-            let least = if lost {
-                CATALOGUE_SPREAD
-            } else {
-                Duration::ZERO
-            };
-            let pause = exponential(CATALOGUE_PAUSES, failures / 2)
-                .max(least)
-                .mul_f64(random());
-            let _ = tokio::time::timeout(pause, self.inner.hurried.notified()).await;
+        let spread_at_least = match pace {
+            Pace::Soon => None,
+            Pace::Spread if lost => self.live().is_none().then_some(CATALOGUE_SPREAD),
+            // The first failure is usually a redirection to the leader.
+            Pace::Spread => (failures > 0).then_some(Duration::ZERO),
+        };
+        if let Some(least) = spread_at_least {
+            let longest = exponential(CATALOGUE_PAUSES, failures / 2).max(least);
+            let hurried = self.inner.hurried.notified();
+            let _ = tokio::time::timeout(longest.mul_f64(random()), hurried).await;
         }
         let backoff = exponential([CATALOGUE_BACKOFF, CATALOGUE_BACKOFF_MAX], failures);
         let turn = lock(&self.inner.route).turn(clock::now(), jittered(backoff, random()));
@@ -349,7 +338,7 @@ impl CatalogueLink {
         }
         let dial = || {
             let this = self.clone();
-            async move { this.dial().await.map_err(DialError::from) }
+            async move { this.dial().await.map_err(Arc::new) }
         };
         let background = self.inner.members.endpoint.background();
         let asked = clock::now();
@@ -357,7 +346,7 @@ impl CatalogueLink {
             Some(Ok(())) => self
                 .live()
                 .ok_or_else(|| AttemptError::Member("it closed the link".into())),
-            Some(Err(unreached)) => Err(unreached.into()),
+            Some(Err(unreached)) => Err(unreached.for_waiter()),
             None if clock::since(asked) >= CONNECT_SILENCE => {
                 Err(AttemptError::Member(unanswered(self.seeds_text())))
             }
@@ -407,16 +396,16 @@ impl CatalogueLink {
         let mut until = None;
         while let Some(greeted) = next_until(&mut dialling, until).await {
             let greeted = greeted.unwrap_or_else(|e| Err(AttemptError::Member(e.to_string())));
-            match greeted.and_then(|greeted| self.known(greeted)) {
+            match greeted.and_then(|hello| self.check_cluster(hello)) {
                 // If several catalogues without any table answer, keep only the first as a
                 // fallback.
-                Ok((_, hello)) if hello.young && doubted.is_some() => {}
-                Ok(known) if self.is_doubtful(&known.1) => {
+                Ok(hello) if hello.young && doubted.is_some() => {}
+                Ok(hello) if self.is_doubtful(&hello) => {
                     until = Some(clock::now() + CATALOGUE_DOUBT);
-                    doubted = Some(known);
+                    doubted = Some(hello);
                 }
-                Ok(known) => {
-                    self.reached(known, None);
+                Ok(hello) => {
+                    self.reached(hello, None);
                     return Ok(());
                 }
                 // The other members would only send this client back.
@@ -427,17 +416,12 @@ impl CatalogueLink {
             }
         }
         // No other member answered for an established cluster, so use the new catalogue.
-        match doubted {
-            Some(known) => {
-                self.reached(known, Some(clock::now() + CATALOGUE_SPREAD));
-                Ok(())
-            }
-            None => Err(fault),
-        }
+        self.reached(doubted.ok_or(fault)?, Some(clock::now() + CATALOGUE_SPREAD));
+        Ok(())
     }
 
-    fn reached(&self, (link, hello): (Link, Hello), until: Option<Instant>) {
-        lock(&self.inner.route).reached(&hello.members);
+    fn reached(&self, Hello { link, members, .. }: Hello, until: Option<Instant>) {
+        lock(&self.inner.route).reached(&members);
         let is_older = link.version() <= mneme_proto::wire4::VERSION;
         self.inner.is_older.store(is_older, Ordering::Relaxed);
         *lock(&self.inner.link) = Some(MemberLink { link, until });
@@ -459,19 +443,19 @@ impl CatalogueLink {
     ///
     /// A catalogue that has never had a table (`young`) does not bind the link: it may still be
     /// rebuilt, and then takes the id of the lost cluster.
-    fn known(&self, (link, hello): (Link, Hello)) -> Result<(Link, Hello), AttemptError> {
+    fn check_cluster(&self, hello: Hello) -> Result<Hello, AttemptError> {
         let cluster = match self.inner.cluster.get() {
             None if hello.young => hello.cluster,
             _ => *self.inner.cluster.get_or_init(|| hello.cluster),
         };
-        let at = link.peer_addr();
+        let at = hello.link.peer_addr();
         if cluster == hello.cluster {
             let mut newest = lock(&self.inner.newest);
             let known = newest
                 .filter(|(of, _)| *of == cluster)
                 .map(|(_, term)| term);
             if known.is_some_and(|term| hello.term < term) {
-                link.close("the catalogue was rebuilt since");
+                hello.link.close("the catalogue was rebuilt since");
                 let why = "is of the catalogue that was lost and rebuilt: end it";
                 return Err(AttemptError::Member(format!("{at} {why}")));
             }
@@ -479,8 +463,7 @@ impl CatalogueLink {
             if known.is_some() || newest.is_none() || self.inner.cluster.get().is_some() {
                 *newest = Some((cluster, hello.term));
             }
-            drop(newest);
-            return Ok((link, hello));
+            return Ok(hello);
         }
         let why = if hello.young {
             format!(
@@ -490,7 +473,7 @@ impl CatalogueLink {
         } else {
             format!("{at} belongs to another cluster: it is not asked")
         };
-        link.close("it belongs to another cluster");
+        hello.link.close("it belongs to another cluster");
         Err(AttemptError::Member(why))
     }
 
@@ -524,13 +507,7 @@ impl CatalogueLink {
 
     /// Drops a failed link, unless another caller has already replaced it.
     fn forget(&self, failed: &Link) {
-        let mut link = lock(&self.inner.link);
-        if link
-            .as_ref()
-            .is_some_and(|reached| reached.link.is_same(failed))
-        {
-            *link = None;
-        }
+        lock(&self.inner.link).take_if(|reached| reached.link.is_same(failed));
     }
 }
 
@@ -542,10 +519,14 @@ enum Pace {
 }
 
 /// Why one attempt failed.
+#[derive(Debug, thiserror::Error)]
 enum AttemptError {
-    Net(NetError),
-    Codec(CodecError),
+    #[error(transparent)]
+    Net(#[from] NetError),
+    #[error(transparent)]
+    Codec(#[from] CodecError),
     /// This member is unusable; another one may work.
+    #[error("{0}")]
     Member(String),
 }
 
@@ -553,46 +534,18 @@ impl AttemptError {
     fn is_rejection(&self) -> bool {
         matches!(self, Self::Net(error) if error.is_rejection())
     }
-}
 
-/// Why a dial failed, in a form that can be cloned for every waiting caller.
-#[derive(Debug, Clone)]
-enum DialError {
-    Handshake {
-        addr: SocketAddr,
-        why: HandshakeFault,
-    },
-    Frame(FrameError),
-    Codec(CodecError),
-    Other(String),
-}
-
-impl From<AttemptError> for DialError {
-    fn from(failed: AttemptError) -> Self {
-        match failed {
-            AttemptError::Net(NetError::Handshake { addr, why }) => Self::Handshake { addr, why },
-            AttemptError::Net(NetError::Frame(error)) => Self::Frame(error),
-            AttemptError::Net(error) => Self::Other(error.to_string()),
-            AttemptError::Codec(error) => Self::Codec(error),
-            AttemptError::Member(why) => Self::Other(why),
+    /// A copy of a failed dial's error for one of the callers that waited for it.
+    fn for_waiter(&self) -> Self {
+        match self {
+            Self::Net(NetError::Handshake { addr, why }) => Self::Net(NetError::Handshake {
+                addr: *addr,
+                why: why.clone(),
+            }),
+            Self::Net(NetError::Frame(error)) => Self::Net(error.clone().into()),
+            Self::Codec(error) => Self::Codec(error.clone()),
+            other => Self::Member(other.to_string()),
         }
-    }
-}
-
-impl From<DialError> for AttemptError {
-    fn from(unreached: DialError) -> Self {
-        match unreached {
-            DialError::Handshake { addr, why } => Self::Net(NetError::Handshake { addr, why }),
-            DialError::Frame(error) => Self::Net(error.into()),
-            DialError::Codec(error) => Self::Codec(error),
-            DialError::Other(why) => Self::Member(why),
-        }
-    }
-}
-
-impl From<NetError> for AttemptError {
-    fn from(error: NetError) -> Self {
-        Self::Net(error)
     }
 }
 
@@ -607,8 +560,9 @@ async fn next_until<T: 'static>(
     }
 }
 
-/// A member's answer to `Hello`.
+/// A member's answer to `Hello`, and the link on which it came.
 struct Hello {
+    link: Link,
     cluster: ClusterId,
     members: Vec<String>,
     /// How often the catalogue was rebuilt.
@@ -617,14 +571,10 @@ struct Hello {
 }
 
 /// Sends `Hello` on a link to `target`.
-async fn greet(
-    link: Link,
-    target: &HostPort,
-    deadline: Instant,
-) -> Result<(Link, Hello), AttemptError> {
+async fn greet(link: Link, target: &HostPort, deadline: Instant) -> Result<Hello, AttemptError> {
     let hello = vec![CatalogueRequest::Hello.to_bytes()];
     let answer = link.call(FrameKind::Control, 0, hello, deadline).await?;
-    match read_answer(answer)? {
+    let why = match read_answer(answer)? {
         CatalogueResponse::Hello {
             cluster,
             members,
@@ -632,30 +582,24 @@ async fn greet(
             young,
             ..
         } => {
-            let hello = Hello {
+            return Ok(Hello {
+                link,
                 cluster,
                 members,
                 term,
                 young,
-            };
-            Ok((link, hello))
+            });
         }
-        CatalogueResponse::Refused(refusal) => {
-            Err(AttemptError::Member(format!("{target}: {refusal}")))
-        }
-        _ => Err(AttemptError::Member(format!(
-            "{target} does not say who it is"
-        ))),
-    }
+        CatalogueResponse::Refused(refusal) => format!("{target}: {refusal}"),
+        _ => format!("{target} did not identify itself as a catalogue member"),
+    };
+    Err(AttemptError::Member(why))
 }
 
-fn read_answer(answer: Answer) -> Result<CatalogueResponse, AttemptError> {
-    let kind = answer.kind;
+fn read_answer(answer: Answer) -> Result<CatalogueResponse, CodecError> {
     let body = answer.body.into_contiguous();
-    if kind == FrameKind::Refused {
-        return Refusal::from_bytes(&body)
-            .map(CatalogueResponse::Refused)
-            .map_err(AttemptError::Codec);
+    match answer.kind {
+        FrameKind::Refused => Refusal::from_bytes(&body).map(CatalogueResponse::Refused),
+        _ => CatalogueResponse::from_bytes(&body),
     }
-    CatalogueResponse::from_bytes(&body).map_err(AttemptError::Codec)
 }

@@ -10,7 +10,7 @@ use crate::limits::{
 use crate::retry::{exponential, jittered};
 
 /// The known members and the last reported leader.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Route {
     /// The configured addresses. They are always candidates, whatever the member list says.
     seeds: Vec<HostPort>,
@@ -32,13 +32,7 @@ impl Route {
     pub(super) fn new(seeds: Vec<HostPort>) -> Self {
         Self {
             seeds,
-            members: Vec::new(),
-            leader: None,
-            next: 0,
-            leaderless: None,
-            last_retry: None,
-            overloads: None,
-            missed: None,
+            ..Self::default()
         }
     }
 

@@ -24,6 +24,7 @@ use rustls::pki_types::{DnsName, UnixTime};
 
 use crate::date::utc;
 use crate::limits::{AUTHORITY_VALIDITY, CERT_BACKDATE, CERT_FILE_BYTES_MAX, CERT_VALIDITY};
+use crate::private::for_writing;
 
 pub use read::Certificate;
 pub(crate) use read::principal_of;
@@ -113,10 +114,8 @@ impl Principal {
     #[must_use]
     pub fn within(&self, tenant: Option<&str>) -> Self {
         let name = &self.name;
-        let grantee = tenant.map_or(Grantee::Name(name), |tenant| Grantee::InTenant {
-            tenant,
-            name,
-        });
+        let in_tenant = |tenant| Grantee::InTenant { tenant, name };
+        let grantee = tenant.map_or(Grantee::Name(name), in_tenant);
         Self {
             role: self.role,
             name: grantee.to_string(),
@@ -190,8 +189,8 @@ pub enum CertError {
 }
 
 impl CertError {
-    pub(crate) fn file(path: &Path, source: io::Error) -> Self {
-        Self::File {
+    pub(crate) fn file(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::File {
             path: path.to_owned(),
             source,
         }
@@ -223,7 +222,7 @@ pub fn is_authority(dir: &Path) -> bool {
 /// [`CertError::AuthorityExists`] if `dir` already holds an authority; nothing is overwritten.
 /// [`CertError::File`] if a file cannot be written.
 pub fn init_authority(dir: &Path) -> Result<(), CertError> {
-    fs::create_dir_all(dir).map_err(|e| CertError::file(dir, e))?;
+    fs::create_dir_all(dir).map_err(CertError::file(dir))?;
     let ca_path = dir.join(CA_FILE);
     let key_path = dir.join(CA_KEY_FILE);
     if ca_path.exists() || key_path.exists() {
@@ -315,7 +314,7 @@ pub fn issue_in_tenant(
     let key = KeyPair::generate_for(KEY_ALGORITHM)?;
     let cert = params.signed_by(&key, &issuer)?;
 
-    fs::create_dir_all(out).map_err(|e| CertError::file(out, e))?;
+    fs::create_dir_all(out).map_err(CertError::file(out))?;
     write_file(&out.join(CA_FILE), &ca_pem, 0o644)?;
     write_file(&out.join(KEY_FILE), &key.serialize_pem(), 0o600)?;
     write_file(&out.join(CERT_FILE), &cert.pem(), 0o644)
@@ -339,13 +338,8 @@ fn tenant_dns_name(role: Role, tenant: &str) -> Result<String, CertError> {
 /// first bytes of the public key, so two authorities never share a name and the name can be derived
 /// from the key alone.
 fn authority_params(key: &KeyPair) -> CertificateParams {
-    let point = key.public_key_raw();
-    let id: String = point
-        .iter()
-        .skip(1)
-        .take(8)
-        .map(|b| format!("{b:02x}"))
-        .collect();
+    let first_bytes = key.public_key_raw().iter().skip(1).take(8);
+    let id: String = first_bytes.map(|b| format!("{b:02x}")).collect();
     let mut params = CertificateParams::default();
     params.distinguished_name = common_name(&format!("mneme authority {id}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -366,21 +360,16 @@ fn common_name(text: &str) -> DistinguishedName {
 
 /// Reads a small text file; one that is too large is refused unread (I-12).
 pub(crate) fn read_text(path: &Path) -> Result<String, CertError> {
-    let bytes = fs::metadata(path)
-        .map_err(|e| CertError::file(path, e))?
-        .len();
+    let bytes = fs::metadata(path).map_err(CertError::file(path))?.len();
     if bytes > CERT_FILE_BYTES_MAX {
-        return Err(CertError::content(
-            path,
-            format!("{bytes} B are no PEM file"),
-        ));
+        let why = format!("the file has {bytes} B, which is too large for a PEM file");
+        return Err(CertError::content(path, why));
     }
-    fs::read_to_string(path).map_err(|e| CertError::file(path, e))
+    fs::read_to_string(path).map_err(CertError::file(path))
 }
 
 /// Writes a file atomically: temporary file, fsync, rename, fsync of the directory.
 fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), CertError> {
-    use std::os::unix::fs::OpenOptionsExt;
     let temporary = path.with_extension(format!("tmp-{}", std::process::id()));
     let write = || -> io::Result<()> {
         // Remove a temporary file left by a crash, which would keep its old permissions.
@@ -388,21 +377,15 @@ fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), CertError> {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
-        let mut file = fs::OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(&temporary)?;
+        let mut file = for_writing(mode).create_new(true).open(&temporary)?;
         file.write_all(text.as_bytes())?;
         disk::sync_all(&file)?;
         fs::rename(&temporary, path)?;
         disk::sync_folder(path.parent().unwrap_or(Path::new(".")))
     };
-    write().map_err(|e| {
-        // Remove the temporary file. A failure here is ignored in favour of the first error.
-        let _ = fs::remove_file(&temporary);
-        CertError::file(path, e)
-    })
+    // A failure to remove the temporary file is ignored in favour of the first error.
+    let written = write().inspect_err(|_| drop(fs::remove_file(&temporary)));
+    written.map_err(CertError::file(path))
 }
 
 /// The error text for a certificate whose validity begins after `now`.

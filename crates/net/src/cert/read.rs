@@ -114,22 +114,18 @@ fn validity(cert: &EndEntityCert<'_>) -> Option<(Duration, Duration)> {
 /// The start of the validity cannot serve as the time of issue, because it is backdated to allow
 /// for clock skew.
 pub(super) fn serial(now: SystemTime) -> Result<SerialNumber, CertError> {
-    let mut serial = [0; SERIAL_BYTES];
-    let (head, random) = serial.split_at_mut(MARK.len() + TIME_BYTES);
     let ms = super::left(now, UNIX_EPOCH).as_millis() as u64;
-    head[..MARK.len()].copy_from_slice(&MARK);
-    head[MARK.len()..].copy_from_slice(&ms.to_be_bytes()[size_of::<u64>() - TIME_BYTES..]);
+    let time = &ms.to_be_bytes()[size_of::<u64>() - TIME_BYTES..];
+    let mut random = [0; SERIAL_BYTES - MARK.len() - TIME_BYTES];
     SystemRandom::new()
-        .fill(random)
+        .fill(&mut random)
         .map_err(|_| CertError::Make("the system gives no random numbers".into()))?;
-    Ok(SerialNumber::from_slice(&serial))
+    Ok([&MARK, time, &random].concat().into())
 }
 
 fn issued_ms(serial: &[u8]) -> Option<u64> {
     let (time, _) = serial.strip_prefix(&MARK)?.split_at_checked(TIME_BYTES)?;
-    let mut ms = [0; size_of::<u64>()];
-    ms[size_of::<u64>() - TIME_BYTES..].copy_from_slice(time);
-    Some(u64::from_be_bytes(ms))
+    Some(time.iter().fold(0, |ms, byte| ms << 8 | u64::from(*byte)))
 }
 
 #[cfg(test)]

@@ -39,10 +39,6 @@ use crate::socket::{Driver, with_driver};
 use crate::steering::{Steering, redirect};
 use crate::tls;
 
-fn has_hint(incoming: &Incoming) -> bool {
-    incoming.orig_dst_cid().ends_with(SERVER_HINT)
-}
-
 /// Dialers that wait for their handshakes.
 struct Queue {
     handshakes: FairSemaphore,
@@ -166,14 +162,11 @@ impl Serving {
 
     /// A dialer's queue, and the runtime for its handshake.
     fn queue_of(&self, incoming: &Incoming) -> (&Queue, &Handle) {
-        if has_hint(incoming) {
-            (&self.servers, &self.runtime)
-        } else {
-            (
-                &self.clients,
-                self.client_runtime.get().unwrap_or(&self.runtime),
-            )
+        if incoming.orig_dst_cid().ends_with(SERVER_HINT) {
+            return (&self.servers, &self.runtime);
         }
+        let runtime = self.client_runtime.get().unwrap_or(&self.runtime);
+        (&self.clients, runtime)
     }
 
     /// Waits for a handshake permit and runs the handshake. Permits are shared fairly among hosts:
@@ -234,13 +227,9 @@ impl Serving {
             self.guard.watch(link);
         }
         let is_server = matches!(&greeted, Ok(Ok(link)) if link.peer().role.may_serve());
-        let home = self
-            .client_runtime
-            .get()
-            .filter(|_| !is_server)
-            .unwrap_or(&home);
+        let for_clients = self.client_runtime.get().filter(|_| !is_server);
         // The driver must also run after a failure, to send the close to the dialer.
-        home.spawn(driver);
+        for_clients.unwrap_or(&home).spawn(driver);
         greeted.map_err(|_| "it took too long")?
     }
 

@@ -14,11 +14,10 @@ use mneme_host::sync::{lock, read_lock, write_lock};
 use quinn::{AsyncUdpSocket, ConnectionError, EndpointConfig};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
+use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 
-use crate::background::Background;
-use crate::background::boxed;
+use crate::background::{Background, boxed};
 use crate::buffers::{Buffers, BuffersByCore};
 use crate::cert::{CertError, Role};
 use crate::error::{HandshakeFault, NetError};
@@ -43,6 +42,8 @@ use accept::{HandshakeCounts, Serving};
 pub struct Endpoint(Arc<Inner>);
 
 struct Inner {
+    /// Dropping the set aborts the tasks.
+    tasks: Mutex<JoinSet<()>>,
     /// One socket for each thread. Outgoing connections use the first.
     sockets: Vec<quinn::Endpoint>,
     local_addr: SocketAddr,
@@ -63,7 +64,6 @@ struct Inner {
     background: Background,
     /// The buffer pool for the TCP connections that accompany this endpoint's QUIC links.
     buffers: BuffersByCore,
-    tasks: Mutex<Vec<AbortHandle>>,
 }
 
 /// The initial state of an endpoint's server side. Empty for an endpoint that only dials.
@@ -72,7 +72,7 @@ struct Served {
     serving: Option<Arc<Serving>>,
     guard: Arc<Guard>,
     accepted: Vec<tokio::sync::Mutex<mpsc::Receiver<Link>>>,
-    tasks: Vec<AbortHandle>,
+    tasks: JoinSet<()>,
 }
 
 /// Statistics of an endpoint.
@@ -128,16 +128,9 @@ impl Endpoint {
         links: Option<FairSemaphore>,
     ) -> Result<Self, NetError> {
         let mut served = Served::default();
-        let serving = Arc::new(Serving::new(
-            &identity,
-            &options,
-            served.guard.clone(),
-            links,
-        )?);
-        let unusable = |source| NetError::Socket {
-            addr: listen,
-            source,
-        };
+        let guard = served.guard.clone();
+        let serving = Arc::new(Serving::new(&identity, &options, guard, links)?);
+        let unusable = NetError::socket(listen);
         let bound = socket::bind(listen, threads, &options).map_err(unusable)?;
         let mut sockets = Vec::new();
         let mut accepting = Vec::new();
@@ -151,9 +144,7 @@ impl Endpoint {
             sockets.push(socket);
         }
         for (accept, thread) in accepting.into_iter().zip(threads) {
-            served
-                .tasks
-                .push(thread.spawn(boxed(accept)).abort_handle());
+            served.tasks.spawn_on(boxed(accept), thread);
         }
         served.serving = Some(serving);
         Self::start(sockets, identity, options, served)
@@ -175,11 +166,8 @@ impl Endpoint {
         options: LinkOptions,
         served: Served,
     ) -> Result<Self, NetError> {
-        let unbound = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        let local_addr = sockets[0].local_addr().map_err(|source| NetError::Socket {
-            addr: unbound,
-            source,
-        })?;
+        let unbound = NetError::socket((Ipv4Addr::UNSPECIFIED, 0).into());
+        let local_addr = sockets[0].local_addr().map_err(unbound)?;
         let interval = options.reload_interval;
         let inner = Arc::new(Inner {
             sockets,
@@ -200,9 +188,8 @@ impl Endpoint {
             buffers: BuffersByCore::default(),
             tasks: Mutex::new(served.tasks),
         });
-        let watching = tokio::spawn(boxed(watch_files(Arc::downgrade(&inner), interval)));
-        let maintaining = tokio::spawn(boxed(maintenance::maintain(Arc::downgrade(&inner))));
-        lock(&inner.tasks).extend([watching, maintaining].map(|task| task.abort_handle()));
+        lock(&inner.tasks).spawn(boxed(watch_files(Arc::downgrade(&inner), interval)));
+        lock(&inner.tasks).spawn(boxed(maintenance::maintain(Arc::downgrade(&inner))));
         Ok(Self(inner))
     }
 
@@ -308,10 +295,8 @@ impl Endpoint {
         deadline: Instant,
     ) -> Result<Option<Link>, NetError> {
         let addr = target.0;
-        let other = |why: String| NetError::Handshake {
-            addr,
-            why: HandshakeFault::Other(why),
-        };
+        let failed = |why| NetError::Handshake { addr, why };
+        let other = |why| failed(HandshakeFault::Other(why));
         let known = self.0.peers.with(target, self.identity(), &self.0.guard);
         let known = known.map_err(other)?;
         let identity = &known.identity;
@@ -326,21 +311,16 @@ impl Endpoint {
         }
         // The server name is ignored: the verifier checks principals, not host names.
         let socket = self.0.socket_towards(addr)?.clone();
-        let connect = move || {
-            socket
-                .connect_with(config, addr, "mneme")
-                .map_err(|e| e.to_string())
-        };
-        // That takes 45 KiB of stack, and a client's runtime may run on a caller's thread that has
-        // 64.
+        let connect = move || socket.connect_with(config, addr, "mneme");
+        // `connect` needs 45 KiB of stack. A client's runtime may run on a caller's thread that has
+        // only 64 KiB.
         let connecting = if identity.principal().role.may_serve() || cfg!(mneme_simulation) {
             connect()
         } else {
-            spawn_blocking(connect)
-                .await
-                .unwrap_or_else(|e| Err(e.to_string()))
+            let connecting = spawn_blocking(connect).await;
+            connecting.map_err(|e| other(e.to_string()))?
         };
-        let mut connecting = connecting.map_err(other)?;
+        let mut connecting = connecting.map_err(|e| other(e.to_string()))?;
 
         let not_after = identity.not_after();
         let connection = match timeout_at(deadline.into(), &mut connecting).await {
@@ -359,16 +339,13 @@ impl Endpoint {
             Ok(Err(GreetingFault::Lost(error))) => {
                 return Err(dial_error(addr, &error, verdict.get(), not_after));
             }
-            Ok(Err(GreetingFault::Fault(why))) => return Err(NetError::Handshake { addr, why }),
+            Ok(Err(GreetingFault::Fault(why))) => return Err(failed(why)),
             Err(_) => {
                 let waiting_for = "the peer's greeting";
                 return Err(NetError::Deadline { waiting_for });
             }
         };
-        let peer = peer_of(&connection).ok_or(NetError::Handshake {
-            addr,
-            why: HandshakeFault::NoPrincipal,
-        })?;
+        let peer = peer_of(&connection).ok_or(failed(HandshakeFault::NoPrincipal))?;
         if !self.0.guard.still_accepts(&peer) {
             return Ok(None);
         }
@@ -412,9 +389,7 @@ impl Endpoint {
     /// Closes all links, tells the peers, and waits until that is done or `deadline`.
     pub async fn close(&self, why: &str, deadline: Instant) {
         let inner = &self.0;
-        for task in lock(&inner.tasks).drain(..) {
-            task.abort();
-        }
+        *lock(&inner.tasks) = JoinSet::new();
         for socket in inner.all_sockets() {
             socket.close(CODE_CLOSED, why.as_bytes());
         }
@@ -440,13 +415,12 @@ impl Inner {
         if family && reach {
             return Ok(&self.sockets[0]);
         }
-        if self.aside.get().is_none() {
-            // If two callers race here, one socket is kept and the other is closed unused.
-            let _ = self
-                .aside
-                .set(dialing_endpoint(&read_lock(&self.identity), &self.options)?);
+        if let Some(aside) = self.aside.get() {
+            return Ok(aside);
         }
-        Ok(self.aside.get().expect("it was set above"))
+        let aside = dialing_endpoint(&read_lock(&self.identity), &self.options)?;
+        // If two callers race here, one socket is kept and the other is closed unused.
+        Ok(self.aside.get_or_init(|| aside))
     }
 
     fn reload(
@@ -455,37 +429,26 @@ impl Inner {
     ) -> Result<bool, CertError> {
         let current = read_lock(&self.identity).clone();
         let found = check(&mut lock(&self.reloader), &current);
-        let refused = match found {
+        let reloaded = match found {
             Reload::Unchanged => return Ok(false),
-            Reload::Refused(error) => error,
-            Reload::Changed(new) => match self.take(new) {
-                Ok(()) => {
-                    self.reloads.fetch_add(1, Ordering::Relaxed);
-                    return Ok(true);
-                }
-                Err(error) => error,
-            },
+            Reload::Refused(error) => Err(error),
+            Reload::Changed(new) => self.set_identity(new),
         };
-        self.reloads_refused.fetch_add(1, Ordering::Relaxed);
-        Err(refused)
+        match reloaded {
+            Ok(()) => self.reloads.fetch_add(1, Ordering::Relaxed),
+            Err(_) => self.reloads_refused.fetch_add(1, Ordering::Relaxed),
+        };
+        reloaded.map(|()| true)
     }
 
     /// Makes `new` the endpoint's identity, and schedules its dialled links to reconnect with it.
-    fn take(&self, new: Identity) -> Result<(), CertError> {
+    fn set_identity(&self, new: Identity) -> Result<(), CertError> {
         if let Some(serving) = &self.serving {
             serving.show(&new)?;
         }
         *write_lock(&self.identity) = new;
         self.guard.renew_now(clock::wall());
         Ok(())
-    }
-}
-
-impl Drop for Inner {
-    fn drop(&mut self) {
-        for task in lock(&self.tasks).drain(..) {
-            task.abort();
-        }
     }
 }
 
@@ -556,7 +519,7 @@ fn dialing_endpoint(
             let (socket, steering) = bound.remove(0);
             quic_endpoint(socket, steering, identity, None, &Handle::current())
         });
-        made.map_err(|source| NetError::Socket { addr, source })
+        made.map_err(NetError::socket(addr))
     };
     at((Ipv6Addr::UNSPECIFIED, 0).into()).or_else(|_| at((Ipv4Addr::UNSPECIFIED, 0).into()))
 }

@@ -18,7 +18,7 @@ use tokio::io::Interest;
 use tokio::net::UnixStream;
 
 use crate::buffers::{Buffer, Buffers};
-use crate::frames::{BadFrame, check_body, check_claim, malformed, parse_header};
+use crate::frames::{BadFrame, check_body, check_claim, malformed, parse_header, wrong_length};
 use crate::limits::{LOCAL_PARTS_PER_SEND, LOCAL_SOCKET_BYTES};
 use crate::pieces::{ReadLimit, ReceivePace};
 
@@ -56,24 +56,13 @@ struct Files {
 }
 
 /// Why no frame could be received.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub(super) enum Fault {
     /// The connection broke, or ended within a frame.
-    Io(io::Error),
+    Io(#[from] io::Error),
     /// The received bytes are not a valid frame.
-    Frame(BadFrame),
-}
-
-impl From<io::Error> for Fault {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
-impl From<BadFrame> for Fault {
-    fn from(bad: BadFrame) -> Self {
-        Self::Frame(bad)
-    }
+    Frame(#[from] BadFrame),
 }
 
 impl FrameStream {
@@ -157,7 +146,10 @@ impl FrameStream {
             }
             arriving.limit.renew(pace).await;
             match self.receive_more(&mut arriving) {
-                Ok(0) => return Err(cut_short(head.map(|head| head.0), arriving.bytes).into()),
+                Ok(0) => {
+                    let header = head.as_ref().map(|head| &head.0);
+                    return Err(wrong_length(header, arriving.bytes).into());
+                }
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.socket.readable().await?;
@@ -202,21 +194,6 @@ impl FrameStream {
     }
 }
 
-fn cut_short(header: Option<FrameHeader>, arrived: usize) -> BadFrame {
-    match header {
-        None => malformed(
-            0,
-            format!("the stream ended after {arrived} B of its header"),
-        ),
-        Some(header) => {
-            let claimed = header.body_bytes;
-            let came = arrived - FRAME_HEADER_BYTES;
-            let why = format!("its header claims a body of {claimed} B, {came} B came");
-            malformed(header.request.get(), why)
-        }
-    }
-}
-
 /// Sends as much of `first` and `rest` as the socket takes, with one system call.
 fn send_some(
     socket: &UnixStream,
@@ -234,18 +211,12 @@ fn send_some(
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LOCAL_FILES_MAX))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     if !files.is_empty() && !ancillary.push(SendAncillaryMessage::ScmRights(&files)) {
-        let why = format!(
-            "{} files are more than {LOCAL_FILES_MAX} for a frame",
-            files.len()
-        );
+        let count = files.len();
+        let why = format!("a frame can pass at most {LOCAL_FILES_MAX} files, not {count}");
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
-    Ok(sendmsg(
-        socket,
-        &slices[..used],
-        &mut ancillary,
-        SendFlags::NOSIGNAL | SendFlags::DONTWAIT,
-    )?)
+    let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
+    Ok(sendmsg(socket, &slices[..used], &mut ancillary, flags)?)
 }
 
 /// Receives available bytes into `free` and file descriptors into `files`, with one system call.

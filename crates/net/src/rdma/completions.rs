@@ -11,7 +11,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
-use tokio::task::{AbortHandle, yield_now};
+use tokio::task::{JoinSet, yield_now};
 
 use super::device::{Device, Object};
 use super::error::RdmaError;
@@ -66,33 +66,24 @@ pub(super) enum Polled {
     Idle,
 }
 
-/// The task that empties a completion queue. Dropping this aborts the task.
-#[derive(Debug)]
-pub(super) struct Poller(AbortHandle);
-
-impl Poller {
-    /// Calls `poll` whenever `queue` may have completions, and polls for up to `busy_poll`.
-    pub(super) fn spawn(
-        runtime: &Handle,
-        queue: Arc<Completions>,
-        file: OwnedFd,
-        busy_poll: Duration,
-        poll: impl FnMut() -> Polled + Send + 'static,
-    ) -> Self {
-        let task = runtime.spawn(boxed(async move {
-            if let Err(error) = run(&queue, file, busy_poll, poll).await {
-                // The queue's pairs will stall, and their calls fall back to QUIC.
-                tracing::debug!(%error, "a completion queue cannot be waited for");
-            }
-        }));
-        Self(task.abort_handle())
-    }
-}
-
-impl Drop for Poller {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+/// Spawns the task that empties a completion queue. It calls `poll` whenever `queue` may have
+/// completions, and polls for up to `busy_poll`. Dropping the result aborts the task.
+pub(super) fn spawn_poller(
+    runtime: &Handle,
+    queue: Arc<Completions>,
+    file: OwnedFd,
+    busy_poll: Duration,
+    poll: impl FnMut() -> Polled + Send + 'static,
+) -> JoinSet<()> {
+    let mut task = JoinSet::new();
+    let polling = boxed(async move {
+        if let Err(error) = run(&queue, file, busy_poll, poll).await {
+            // The queue's pairs will stall, and their calls fall back to QUIC.
+            tracing::debug!(%error, "a completion queue cannot be waited for");
+        }
+    });
+    task.spawn_on(polling, runtime);
+    task
 }
 
 async fn run(

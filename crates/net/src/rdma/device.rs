@@ -103,29 +103,21 @@ impl Device {
     pub fn port(&self) -> Result<PortFacts, RdmaError> {
         let Some(events) = self.nic().events() else {
             self.0.has_ended.store(true, Ordering::Relaxed);
-            return Err(RdmaError::Port(format!(
-                "device {} has failed or was removed",
-                self.name()
-            )));
+            let why = format!("device {} has failed or was removed", self.name());
+            return Err(RdmaError::Port(why));
         };
         let mut known = lock(&self.0.port);
-        match &*known {
-            Some((port, at, seen)) if *seen == events && at.elapsed() < RDMA_FACTS_KEPT => {
-                Ok(port.clone())
-            }
-            _ => {
-                let partition = self
-                    .0
-                    .choice
-                    .partition_key
-                    .map_or(Some(0), |key| self.nic().partition(key));
-                *lock(&self.0.partition) = partition;
-                Ok(known
-                    .insert((self.nic().port()?, Instant::now(), events))
-                    .0
-                    .clone())
-            }
+        if let Some((port, at, seen)) = &*known
+            && *seen == events
+            && at.elapsed() < RDMA_FACTS_KEPT
+        {
+            return Ok(port.clone());
         }
+        let key = self.choice().partition_key;
+        *lock(&self.0.partition) = key.map_or(Some(0), |key| self.nic().partition(key));
+        let port = self.nic().port()?;
+        *known = Some((port.clone(), Instant::now(), events));
+        Ok(port)
     }
 
     /// Whether a call of [`Device::port`] has found the device failed or being removed. Its queues
@@ -235,10 +227,8 @@ impl Device {
     pub(super) fn refused(&self, what: &'static str, bytes: u64, error: io::Error) -> RdmaError {
         use io::ErrorKind::{OutOfMemory, PermissionDenied};
         // The limit applies to the whole process, including other clients and the drivers' queues.
-        let needed_bytes = pinned_by_process()
-            .unwrap_or(0)
-            .max(self.registered_bytes())
-            + bytes;
+        let pinned_bytes = mneme_host::proc_bytes("/proc/self/status", "VmPin:").unwrap_or(0);
+        let needed_bytes = pinned_bytes.max(self.registered_bytes()) + bytes;
         match (error.kind(), getrlimit(Resource::Memlock).current) {
             (OutOfMemory | PermissionDenied, Some(limit_bytes)) if needed_bytes > limit_bytes => {
                 RdmaError::Memlock {
@@ -258,14 +248,6 @@ impl Device {
             needs: Some(Box::new(needs)),
         }
     }
-}
-
-fn pinned_by_process() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmPin:"))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
 /// A protection domain: its queue pairs can access only memory registered in it. Clones share it.

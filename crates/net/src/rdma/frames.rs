@@ -14,15 +14,16 @@ use mneme_proto::version::WIRE_VERSION;
 use rustc_hash::FxHashMap;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout_at};
 
 use super::channel::{Channel, Frame};
-use super::completions::{Completions, Polled, Poller};
+use super::completions::{Completions, Polled, spawn_poller};
 use super::device::{Device, Domain};
 use super::error::RdmaError;
 use super::memory::Registration;
-use super::nic::{Buffer, Completion, PairSpec, Work};
-use super::pair::{Health, Pair, QueuePair, Unconnected};
+use super::nic::{Buffer, Completion, Work};
+use super::pair::{Health, Pair, QueuePair, Unconnected, pair_spec};
 use super::receives::{RECEIVE, Receives};
 use crate::background::boxed;
 use crate::frames::request_parts;
@@ -34,7 +35,7 @@ use crate::versions::Wire;
 #[derive(Debug)]
 pub struct FramePort {
     port: Arc<Port>,
-    _poller: Poller,
+    _poller: JoinSet<()>,
 }
 
 #[derive(Debug)]
@@ -108,7 +109,7 @@ impl FramePort {
         });
         Ok(Self {
             port: port.clone(),
-            _poller: Poller::spawn(runtime, queue, file, busy_poll, move || {
+            _poller: spawn_poller(runtime, queue, file, busy_poll, move || {
                 port.poll_completions()
             }),
         })
@@ -154,20 +155,12 @@ impl FramePort {
         };
         let place = port.places.clone().try_acquire_owned().or(Err(full))?;
         let ring = Registration::allocate(&port.domain, RDMA_CREDITS * RDMA_SLOT_BYTES)?;
-        if let Err(error) = port
-            .receives
-            .grow_for(RDMA_PORT_PAIRS - port.places.available_permits())
-        {
+        let pairs = RDMA_PORT_PAIRS - port.places.available_permits();
+        if let Err(error) = port.receives.grow_for(pairs) {
             tracing::debug!(%error, "the receive queue cannot grow, so senders may have to retry");
         }
-        let spec = PairSpec {
-            domain: port.domain.0.handle,
-            completions: port.completions.object.handle,
-            receives: Some(port.receives.queue.handle),
-            depth: RDMA_CREDITS as u32,
-            is_target: false,
-            partition: port.domain.device().partition()?,
-        };
+        let mut spec = pair_spec(&port.domain, &port.completions, RDMA_CREDITS as u32)?;
+        spec.receives = Some(port.receives.queue.handle);
         let needs = (
             port.completions.clone(),
             port.receives.clone(),

@@ -133,13 +133,8 @@ impl<T: FromBytes + IntoBytes + Send + Sync + 'static> Shared<T> {
         let elements = Box::into_raw(buffer.into_boxed_slice());
         let allocation = Arc::new(Allocation(Extent(elements)));
         let extent = Extent(slice_from_raw_parts_mut(elements.cast(), bytes));
-        (
-            Self(allocation.clone()),
-            Memory {
-                extent,
-                owner: allocation,
-            },
-        )
+        let owner = allocation.clone();
+        (Self(allocation), Memory { extent, owner })
     }
 }
 

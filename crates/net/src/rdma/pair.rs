@@ -114,6 +114,22 @@ impl<P> Unconnected<P> {
     }
 }
 
+/// The parameters of a pair that has no shared receive queue, and through which no peer may READ.
+pub(super) fn pair_spec(
+    domain: &Domain,
+    completions: &Completions,
+    depth: u32,
+) -> Result<PairSpec, RdmaError> {
+    Ok(PairSpec {
+        domain: domain.0.handle,
+        completions: completions.object.handle,
+        receives: None,
+        depth,
+        is_target: false,
+        partition: domain.device().partition()?,
+    })
+}
+
 /// A reliably connected queue pair.
 #[derive(Debug)]
 pub(super) struct QueuePair {
@@ -297,14 +313,8 @@ impl ReadTargets {
     /// `RdmaError` if the port is down or the queue pair cannot be created.
     pub fn pair(&self) -> Result<Unconnected<ReadTarget>, RdmaError> {
         let completions = self.queue()?;
-        let spec = PairSpec {
-            domain: self.domain.0.handle,
-            completions: completions.object.handle,
-            receives: None,
-            depth: 1,
-            is_target: true,
-            partition: self.domain.device().partition()?,
-        };
+        let mut spec = pair_spec(&self.domain, &completions, 1)?;
+        spec.is_target = true;
         // SAFETY: the pair holds the completion queue, which is of the domain's device.
         let queue = unsafe { QueuePair::new(&self.domain, &spec, completions) }?;
         Ok(queue.then(|_queue| ReadTarget { _queue }))

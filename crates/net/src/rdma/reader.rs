@@ -16,14 +16,15 @@ use rustc_hash::FxHashMap;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 
-use super::completions::{Completions, Polled, Poller};
+use super::completions::{Completions, Polled, spawn_poller};
 use super::device::Domain;
 use super::error::RdmaError;
 use super::memory::{Landing, Registration};
-use super::nic::{Buffer, Completion, PairSpec, Work};
-use super::pair::{Health, Pair, QueuePair, Unconnected};
+use super::nic::{Buffer, Completion, Work};
+use super::pair::{Health, Pair, QueuePair, Unconnected, pair_spec};
 use super::staging::{Block, Blocks};
 use crate::limits::{
     RDMA_BULK_READS, RDMA_CALL_CHAINS, RDMA_CHAIN_MAX, RDMA_LARGE_BLOCKS, RDMA_LATE_READ_WAIT,
@@ -70,7 +71,7 @@ struct ReadLayout {
 #[derive(Debug)]
 pub struct Reader {
     port: Arc<Port>,
-    _poller: Poller,
+    _poller: JoinSet<()>,
 }
 
 #[derive(Debug)]
@@ -132,7 +133,7 @@ impl Reader {
         });
         Ok(Self {
             port: port.clone(),
-            _poller: Poller::spawn(runtime, queue, file, busy_poll, move || {
+            _poller: spawn_poller(runtime, queue, file, busy_poll, move || {
                 port.poll_completions()
             }),
         })
@@ -158,14 +159,8 @@ impl Reader {
 
     fn pair_within(&self, share: Share) -> Result<Unconnected<ReadPair>, RdmaError> {
         let port = self.port.clone();
-        let spec = PairSpec {
-            domain: port.domain.0.handle,
-            completions: port.completions.object.handle,
-            receives: None,
-            depth: port.domain.device().depth(),
-            is_target: false,
-            partition: port.domain.device().partition()?,
-        };
+        let depth = port.domain.device().depth();
+        let spec = pair_spec(&port.domain, &port.completions, depth)?;
         // SAFETY: the pair holds the completion queue, which is of the domain's device.
         let queue = unsafe { QueuePair::new(&port.domain, &spec, port.completions.clone()) }?;
         Ok(queue.then(move |queue| {
@@ -175,7 +170,7 @@ impl Reader {
             lock(&port.state)
                 .pairs
                 .insert(id, PairState { queue, chains });
-            let queue_slots = Arc::new(Semaphore::new(spec.depth as usize));
+            let queue_slots = Arc::new(Semaphore::new(depth as usize));
             ReadPair {
                 port,
                 id,
@@ -368,9 +363,9 @@ impl Port {
 
     /// Destroys a pair. Blocks.
     fn end(&self, id: u64, why: &str) {
-        self.remove(id, why)
-            .into_iter()
-            .for_each(PairState::destroy);
+        if let Some(pair) = self.remove(id, why) {
+            pair.destroy();
+        }
     }
 
     /// Takes a queue pair out of use and destroys it on a blocking thread. Destroying takes seconds

@@ -27,42 +27,35 @@ pub struct Route {
 }
 
 impl Route {
+    fn offer(&self) -> Option<&PortOffer> {
+        self.peer.as_ref().map(|(offer, _)| offer)
+    }
+
     /// The names of both ports.
     #[must_use]
     pub fn names(&self) -> (&str, &str) {
-        (
-            self.device.name(),
-            self.peer.as_ref().map_or("", |(offer, _)| &offer.name),
-        )
+        let theirs = self.offer().map_or("", |offer| &offer.name);
+        (self.device.name(), theirs)
     }
 
     /// The speed of the slower port in Gbit/s.
     #[must_use]
     pub fn gbits(&self) -> u32 {
-        let theirs = self.peer.as_ref().map(|(offer, _)| offer.gbits);
+        let theirs = self.offer().map(|offer| offer.gbits);
         self.port.gbits.min(theirs.unwrap_or(u32::MAX))
     }
 
     /// The READs that one pair can have under way.
     #[must_use]
     pub fn reads_max(&self) -> usize {
-        let theirs = self.peer.as_ref().map(|(offer, _)| offer.reads_max);
-        self.port
-            .limits
-            .reads_max
-            .min(theirs.unwrap_or(u8::MAX))
-            .max(1)
-            .into()
+        let theirs = self.offer().map_or(u8::MAX, |offer| offer.reads_max);
+        self.port.limits.reads_max.min(theirs).max(1).into()
     }
 
     /// Whether both devices can receive frames.
     #[must_use]
     pub fn takes_frames(&self) -> bool {
-        self.port.limits.takes_frames()
-            && self
-                .peer
-                .as_ref()
-                .is_none_or(|(offer, _)| offer.takes_frames)
+        self.port.limits.takes_frames() && self.offer().is_none_or(|offer| offer.takes_frames)
     }
 
     /// Whether this route ranks at least as high as `other`.
@@ -101,10 +94,9 @@ pub fn current_cpu() -> u32 {
 #[must_use]
 pub fn routes(devices: &[Device], offers: Option<&[PortOffer]>, cpu: u32, salt: u64) -> Vec<Route> {
     let mut routes = Vec::new();
-    for (device, port) in devices
-        .iter()
-        .filter_map(|device| Some((device, device.port().ok()?)))
-    {
+    for device in devices {
+        let Ok(port) = device.port() else { continue };
+        let choice = device.choice();
         let route = |gid, peer| Route {
             device: device.clone(),
             port: port.clone(),
@@ -113,21 +105,16 @@ pub fn routes(devices: &[Device], offers: Option<&[PortOffer]>, cpu: u32, salt: 
             gpu_distance: device.gpu_distance(),
         };
         let toward = |offer: &PortOffer| {
-            let fitting = offer
-                .gids
-                .iter()
-                .map(|gid| Ipv6Addr::from(*gid))
-                .filter_map(|peer| {
-                    let gid = device
-                        .choice()
-                        .gid_toward(&port, peer, offer.is_infiniband)?;
-                    Some(route(gid, Some((offer.clone(), peer))))
-                });
+            let fitting = offer.gids.iter().filter_map(|peer| {
+                let peer = Ipv6Addr::from(*peer);
+                let gid = choice.gid_toward(&port, peer, offer.is_infiniband)?;
+                Some(route(gid, Some((offer.clone(), peer))))
+            });
             fitting.min_by_key(Route::grade)
         };
         match offers {
             Some(offers) => routes.extend(offers.iter().filter_map(toward)),
-            None => routes.extend(device.choice().gid_of(&port).map(|gid| route(gid, None))),
+            None => routes.extend(choice.gid_of(&port).map(|gid| route(gid, None))),
         }
     }
     let are_alike = offers.is_some_and(|offers| {
@@ -162,15 +149,10 @@ pub fn port_toward<'a>(devices: &'a [Device], peer: &PairAddress) -> Option<&'a 
         reads_max: peer.reads_max,
         takes_frames: true,
     };
-    let best = routes(devices, Some(&[offer]), u32::MAX, 0)
-        .into_iter()
-        .min_by_key(|route| {
-            (
-                route.grade(),
-                devices.iter().position(|device| *device == route.device),
-            )
-        })?;
-    devices.iter().find(|device| **device == best.device)
+    let position = |route: &Route| devices.iter().position(|device| *device == route.device);
+    let routes = routes(devices, Some(&[offer]), u32::MAX, 0);
+    let (_, best) = routes.iter().map(|r| (r.grade(), position(r))).min()?;
+    devices.get(best?)
 }
 
 /// Removes and returns the routes to try next in parallel: the first, and others of equal rank that

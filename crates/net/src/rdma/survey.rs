@@ -75,10 +75,8 @@ pub enum GidKind {
 }
 
 fn is_link_local(address: Ipv6Addr) -> bool {
-    address.is_unicast_link_local()
-        || address
-            .to_ipv4_mapped()
-            .is_some_and(|v4| v4.is_link_local())
+    let v4 = address.to_ipv4_mapped();
+    address.is_unicast_link_local() || v4.is_some_and(|v4| v4.is_link_local())
 }
 
 impl Gid {
@@ -126,13 +124,8 @@ impl Gid {
 
 impl fmt::Display for Gid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "GID {} {} ({})",
-            self.index,
-            self.address,
-            self.merit().1
-        )
+        let (_, kind) = self.merit();
+        write!(f, "GID {} {} ({kind})", self.index, self.address)
     }
 }
 
@@ -228,10 +221,7 @@ impl DeviceChoice {
             .gids_of(port)
             .min_by_key(|gid| (gid.class(), gid.merit().0));
         best.copied().ok_or_else(|| {
-            let index = self
-                .gid
-                .map(|index| format!(" {index}"))
-                .unwrap_or_default();
+            let index = self.gid.map_or(String::new(), |index| format!(" {index}"));
             RdmaError::Port(format!("device {port} has no GID{index}"))
         })
     }

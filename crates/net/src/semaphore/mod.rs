@@ -7,7 +7,7 @@ mod shares;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use mneme_host::sync::lock;
 use tokio::sync::oneshot;
@@ -86,14 +86,14 @@ impl FairSemaphore {
     /// Takes one permit and charges it to all of `parties`, if each is below its share.
     #[must_use]
     pub fn try_take(&self, parties: Vec<Party>) -> Option<FairPermit> {
-        let taken = self.lock().shares.try_take(&parties);
+        let taken = lock(&self.0).shares.try_take(&parties);
         taken.then(|| self.permit(parties))
     }
 
     /// Whether [`FairSemaphore::try_take`] would succeed at this moment.
     #[must_use]
     pub fn has_capacity(&self, parties: &[Party]) -> bool {
-        self.lock().shares.has_capacity(parties)
+        lock(&self.0).shares.has_capacity(parties)
     }
 
     #[doc(hidden)]
@@ -107,7 +107,7 @@ impl FairSemaphore {
     pub async fn take(self, parties: Vec<Party>) -> Option<FairPermit> {
         let (turn, called) = oneshot::channel();
         {
-            let mut inner = self.lock();
+            let mut inner = lock(&self.0);
             if inner.shares.try_take(&parties) {
                 drop(inner);
                 return Some(self.permit(parties));
@@ -123,13 +123,13 @@ impl FairSemaphore {
     /// The number of permits that are taken.
     #[must_use]
     pub fn taken(&self) -> usize {
-        let inner = self.lock();
+        let inner = lock(&self.0);
         inner.permits - inner.shares.free()
     }
 
     #[cfg(test)]
     fn waiting(&self) -> usize {
-        self.lock().waiting.len()
+        lock(&self.0).waiting.len()
     }
 
     fn permit(&self, parties: Vec<Party>) -> FairPermit {
@@ -137,10 +137,6 @@ impl FairSemaphore {
             of: self.clone(),
             parties,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        lock(&self.0)
     }
 }
 
@@ -173,7 +169,7 @@ impl Inner {
 impl Drop for FairPermit {
     fn drop(&mut self) {
         let called = {
-            let mut inner = self.of.lock();
+            let mut inner = lock(&self.of.0);
             inner.shares.give_back(&self.parties);
             inner.called()
         };

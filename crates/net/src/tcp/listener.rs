@@ -126,10 +126,8 @@ impl Handshakes {
         socket.peek(&mut first).await?;
         if first[0] != FRAME_MAGIC[0] {
             let (records, certificate) = handshake::accept(&mut socket, &self.endpoint).await?;
-            return Ok((
-                FrameStream::new(socket, Some(records), buffers),
-                certificate,
-            ));
+            let stream = FrameStream::new(socket, Some(records), buffers);
+            return Ok((stream, certificate));
         }
         let mut stream = FrameStream::new(socket, None, buffers);
         let hello = stream.receive(LOCAL_HELLO_BYTES_MAX).await;

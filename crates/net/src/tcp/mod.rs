@@ -74,11 +74,8 @@ impl TcpMode {
     #[must_use]
     pub fn offered(pool: &Medium) -> Option<(Self, PathCost)> {
         pool.paths.iter().find_map(|path| {
-            if path.tcp_allows_clear()? {
-                Some((Self::Clear, path.cost))
-            } else {
-                Some((Self::Tls, path.cost))
-            }
+            let is_clear = path.tcp_allows_clear()?;
+            Some((if is_clear { Self::Clear } else { Self::Tls }, path.cost))
         })
     }
 }

@@ -49,14 +49,8 @@ pub(super) enum Fault {
     Io(#[from] io::Error),
     #[error(transparent)]
     Record(#[from] RecordError),
-    #[error("{}", .0.error)]
-    Frame(BadFrame),
-}
-
-impl From<BadFrame> for Fault {
-    fn from(bad: BadFrame) -> Self {
-        Self::Frame(bad)
-    }
+    #[error(transparent)]
+    Frame(#[from] BadFrame),
 }
 
 impl FrameStream {
@@ -143,13 +137,8 @@ impl FrameStream {
         Ok(())
     }
 
-    /// Waits for the first bytes of a frame. It takes a buffer only once they are there, so an idle
+    /// Reads the first bytes of a frame. It takes a buffer only once they are there, so an idle
     /// connection holds none.
-    pub(super) async fn begin(&mut self) -> Result<Arriving, Fault> {
-        poll_fn(|cx| self.poll_begin(cx)).await
-    }
-
-    /// One poll of [`FrameStream::begin`].
     #[inline]
     pub(super) fn poll_begin(&mut self, cx: &mut Context<'_>) -> Poll<Result<Arriving, Fault>> {
         ready!(self.socket.poll_read_ready(cx))?;
@@ -216,7 +205,7 @@ impl FrameStream {
 
     /// Receives a whole frame whose body is at most `body_max` bytes.
     pub(super) async fn receive(&mut self, body_max: u32) -> Result<Received, Fault> {
-        let arriving = self.begin().await?;
+        let arriving = poll_fn(|cx| self.poll_begin(cx)).await?;
         self.finish(arriving, body_max, &Unpaced).await
     }
 

@@ -114,12 +114,8 @@ impl Context {
         let raw = made(unsafe { (library.ibv_open_device)(device) })?;
         let folder = |path: &[c_char]| {
             // SAFETY: libibverbs ends the paths of a device with a zero.
-            Folder::at(
-                unsafe { CStr::from_ptr(path.as_ptr()) }
-                    .to_string_lossy()
-                    .as_ref()
-                    .into(),
-            )
+            let path = unsafe { CStr::from_ptr(path.as_ptr()) };
+            Folder::at(path.to_string_lossy().as_ref().into())
         };
         // SAFETY: the caller's contract.
         let listed = unsafe { &*device };

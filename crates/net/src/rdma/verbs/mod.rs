@@ -34,10 +34,8 @@ use library::Library;
 const POLLED_MAX: usize = 32;
 
 pub(super) fn survey() -> Result<Vec<PortFacts>, RdmaError> {
-    let ports: Result<Vec<_>, _> = Context::all(Library::get()?, &|_| true)?
-        .iter()
-        .map(Context::ports)
-        .collect();
+    let contexts = Context::all(Library::get()?, &|_| true)?;
+    let ports: Result<Vec<_>, _> = contexts.iter().map(Context::ports).collect();
     Ok(ports?.concat())
 }
 
@@ -52,10 +50,8 @@ pub(super) fn open(
         .library
         .as_deref()
         .map_or_else(Library::get, Library::at)?;
-    for context in Context::all(library, &|name| choice.names(name) && wanted(name))?
-        .into_iter()
-        .map(Arc::new)
-    {
+    for context in Context::all(library, &|name| choice.names(name) && wanted(name))? {
+        let context = Arc::new(context);
         let ports = context
             .ports()
             .map_err(|error| fault = Some(error))
