@@ -128,7 +128,7 @@ impl FromStr for PoolSpec {
         let pool = pool.map_err(&refuse)?;
         if pool.device.is_none() && pool.limit_bytes < EXTENT_BYTES {
             return Err(refuse(format!(
-                "a pool has at least {EXTENT_BYTES} bytes, not {}",
+                "a pool needs at least {EXTENT_BYTES} bytes, not {}",
                 pool.limit_bytes
             )));
         }
@@ -143,7 +143,7 @@ fn parse_dram(text: &str) -> Result<PoolSpec, String> {
         match part.split_once('=') {
             Some(("huge", "2M")) => pool.huge = true,
             Some(("huge", page)) => {
-                return Err(format!("huge pages of '{page}': only 2M exist"));
+                return Err(format!("huge pages of '{page}': only 2M is supported"));
             }
             Some(("numa", node)) => pool.numa = Some(parse_node(node)?),
             _ => return Err(format!("option '{part}' is unknown")),
@@ -208,7 +208,7 @@ fn parse_dax(text: &str) -> Result<PoolSpec, String> {
             Some(("erase", id)) => {
                 let id = id
                     .parse()
-                    .map_err(|_| "erase= takes what the node's refusal names")?;
+                    .map_err(|_| "erase= takes 'foreign' or a pool id from the node's error")?;
                 device.erase = Some(Erase::Pool(PoolId(id)));
             }
             _ => return Err(format!("option '{part}' is unknown")),
@@ -353,7 +353,7 @@ mod tests {
             ("dax:/dev/dax0.0,size=0", "size is 0"),
             ("dax:/dev/dax0.0,coherence=multi-host", "add trust=shared"),
             ("dax:/dev/dax0.0,coherence=yes", "none of host, multi-host"),
-            ("dax:/dev/dax0.0,erase=yes", "refusal names"),
+            ("dax:/dev/dax0.0,erase=yes", "a pool id from the node's error"),
             ("dax:/dev/dax0.0,trust=all", "'trust=all' is unknown"),
             ("numa:2", "',size=' must follow"),
             ("numa:-1,size=1GiB", "not a number"),

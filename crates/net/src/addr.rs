@@ -100,7 +100,7 @@ fn scope_of(zone: &str) -> io::Result<u32> {
     }
     let socket = std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?;
     rustix::net::netdevice::name_to_index(&socket, zone).map_err(|_| {
-        let text = format!("zone '{zone}' is no network interface of this host");
+        let text = format!("zone '{zone}' is not a network interface of this host");
         io::Error::new(io::ErrorKind::NotFound, text)
     })
 }

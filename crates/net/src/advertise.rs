@@ -29,8 +29,8 @@ pub fn advertised(bound: SocketAddr, told: Option<&HostPort>) -> Result<String, 
     match BEYOND.into_iter().filter(reachable).find_map(route_from) {
         Some(ip) => Ok(SocketAddr::new(ip, bound.port()).to_string()),
         None => Err(format!(
-            "cannot tell others to reach this process at {bound}, and this host has no route to \
-             others to take an address from: give --advertise HOST:PORT"
+            "cannot advertise the wildcard address {bound}, and this host has no route from which \
+             to choose another: give --advertise HOST:PORT"
         )),
     }
 }

@@ -59,7 +59,7 @@ pub enum NetError {
         why: String,
     },
     /// The peer cancelled its request, or dropped this end's request without an answer.
-    #[error("the peer gave the request up")]
+    #[error("the peer abandoned the request")]
     Abandoned,
     /// The received bytes are not a valid frame.
     #[error(transparent)]
@@ -139,7 +139,7 @@ pub fn unanswered(addr: impl fmt::Display) -> String {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeFault {
     /// The peer does not speak this protocol.
-    #[error("no common protocol: the peer is no mneme, or of a release too far from this one")]
+    #[error("no common protocol: the peer is not mneme, or runs an incompatible release")]
     NoCommonProtocol,
     /// A certificate is not valid at this time.
     #[error("{whose} certificate {}", expiry(*.not_after))]
@@ -188,7 +188,7 @@ pub enum HandshakeFault {
     CertificateRefused,
     /// The peer accepts no connections: it is stopping, or has too many links or handshakes.
     #[error(
-        "the peer takes no connections: it is stopping, or has too many links or handshakes; try \
+        "the peer refuses connections: it is stopping, or has too many links or handshakes; try \
          again"
     )]
     Busy,
@@ -212,8 +212,8 @@ fn expiry(not_after: Option<SystemTime>) -> String {
     match not_after {
         Some(at) => format!("expired on {}: issue a new one", utc(at)),
         None => {
-            "is not yet valid, or no longer, by the peer's clock: set the clocks of both hosts \
-             right"
+            "is not yet valid, or has expired, by the peer's clock: correct the clocks of both \
+             hosts"
                 .into()
         }
     }
@@ -226,7 +226,7 @@ fn upgrade_advice(theirs: u16, ours: u16) -> String {
         "this end"
     };
     if theirs.min(ours) <= wire2::TRANSLATION.version {
-        format!("upgrade {older}; from 0.2.0, stop all nodes and members for that")
+        format!("upgrade {older}; to upgrade from 0.2.0, first stop all nodes and members")
     } else {
         format!("upgrade {older}")
     }

@@ -39,7 +39,7 @@ pub(crate) async fn greet(
     let peer = peer_of(&connection).ok_or("its certificate names no principal")?;
     if !guard.still_accepts(&peer) {
         connection.close(CODE_STALE_SESSION, b"");
-        return Err("it resumed the session of a certificate that is over".into());
+        return Err("it resumed the session of an expired or revoked certificate".into());
     }
     let version = agreed(&connection).ok_or("it speaks no version of this protocol")?;
     let welcome = may_speak(peer.principal.role, version);
@@ -53,7 +53,7 @@ pub(crate) async fn greet(
         let peer = &peer.principal;
         let addr = connection.remote_address();
         let remedy = "stop all nodes and members, and upgrade them together";
-        tracing::warn!(%peer, %addr, "it runs release 0.2.0 or older: {remedy}");
+        tracing::warn!(%peer, %addr, "a peer runs release 0.2.0 or older: {remedy}");
         // The peer closes the link once it has read the greeting.
         connection.closed().await;
         return Err(format!("it speaks version {version}"));

@@ -162,7 +162,7 @@ pub async fn serve(
                 tokio::task::yield_now().await;
             }
             Err(error) => {
-                tracing::warn!(%error, "an HTTP connection was not accepted");
+                tracing::warn!(%error, "cannot accept an HTTP connection");
                 tokio::time::sleep(HTTP_ACCEPT_PAUSE).await;
             }
         }

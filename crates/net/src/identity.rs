@@ -228,7 +228,7 @@ fn examine(
         return Err(CertError::content(path, "names no mneme principal"));
     }
     let certificate = Certificate::of_chain(chain)
-        .ok_or_else(|| CertError::content(path, "its validity has no end"))?;
+        .ok_or_else(|| CertError::content(path, "has no valid expiry date"))?;
     let verified = cert.verify_for_usage(
         tls::signature_algorithms().all,
         anchors,

@@ -44,7 +44,7 @@ pub fn directory(path: &Path, own: impl Fn(&str) -> bool) -> io::Result<()> {
     }
     if mended > 0 {
         let path = path.display();
-        tracing::warn!(%path, mended, "other users could read files here: they are closed to them");
+        tracing::warn!(%path, mended, "other users could read these files: made them private");
     }
     Ok(())
 }

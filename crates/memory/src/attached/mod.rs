@@ -71,7 +71,7 @@ pub enum AttachError {
     #[error("shared region: {0}")]
     Header(#[from] HeaderError),
     /// The region is not the one that the table map names.
-    #[error("shared region: its {what} is {found}, {wanted} was asked; fetch the map again")]
+    #[error("shared region: its {what} is {found}, expected {wanted}; fetch the map again")]
     Other {
         /// The field that differs.
         what: &'static str,
@@ -81,10 +81,10 @@ pub enum AttachError {
         wanted: String,
     },
     /// The region is being loaded, drained or released.
-    #[error("shared region: it is {0:?} and cannot be attached; fetch the map again")]
+    #[error("shared region: cannot attach it in state {0:?}; fetch the map again")]
     State(RegionState),
     /// The header describes a slab or an index that extends past the end of the file.
-    #[error("shared region: {what} reaches to {end}, its file to {length}")]
+    #[error("shared region: its {what} ends at byte {end}, but its file has {length} bytes")]
     Short {
         /// The part that does not fit: `slab` or `index`.
         what: &'static str,

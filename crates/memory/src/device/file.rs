@@ -46,7 +46,7 @@ impl DeviceFile {
             None if about.is_file() => {}
             None => {
                 return Err(format!(
-                    "{shown} is no DAX device and no regular file; {REMEDY}"
+                    "{shown} is neither a DAX device nor a regular file; {REMEDY}"
                 ));
             }
         }

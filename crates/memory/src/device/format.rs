@@ -354,7 +354,7 @@ impl Record {
         for &Run { at, first, count } in &self.runs {
             let inside = data.contains(&first) && (1..=data.end - first).contains(&count);
             let next = at.checked_add(count).filter(|_| inside && at >= end);
-            end = next.ok_or_else(|| format!("its run of {count} extents at {first} cannot be"))?;
+            end = next.ok_or_else(|| format!("invalid run of {count} extents at {first}"))?;
         }
         let fits = match &self.state {
             State::Free => self.runs.is_empty(),
@@ -364,7 +364,7 @@ impl Record {
             State::Loading | State::Mutable | State::Dead => true,
         };
         fits.then_some(())
-            .ok_or_else(|| "its runs are not what its region takes".into())
+            .ok_or_else(|| "its runs do not match the size of its region".into())
     }
 
     /// The parts of the runs that lie within `range`, in extents of the region.

@@ -68,7 +68,7 @@ impl Device {
             TryLockError::WouldBlock => {
                 "another node uses the device, or it is given twice: each pool needs its own".into()
             }
-            TryLockError::Error(error) => format!("cannot lock it: {error}"),
+            TryLockError::Error(error) => format!("cannot lock the device: {error}"),
         })?;
         Ok(Self {
             file,
@@ -96,7 +96,7 @@ impl Device {
     pub(crate) fn claim(&self, owner: &Owner) -> Result<Arc<OwnedDevice>, String> {
         let file = &self.file.file;
         let geometry = self.geometry;
-        let refused = |error: io::Error| format!("cannot map it: {error}");
+        let refused = |error: io::Error| format!("cannot map the device: {error}");
         // An earlier pool may have used the whole device, and so more entries than this one.
         let whole = Geometry {
             extents: u32::try_from(self.file.bytes / EXTENT_BYTES).unwrap_or(u32::MAX),
@@ -105,7 +105,7 @@ impl Device {
             // Allocate now: a page fault on a full file system would kill the process.
             let bytes = bytes_of(geometry.extents);
             rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes).map_err(|e| {
-                format!("cannot reserve it on its file system: {e}; free some room, or use another")
+                format!("cannot allocate the file: {e}; free some space, or use another file system")
             })?;
         }
         let mapped = MappedDirectory::new(file, 0..bytes_of(whole.data().start), Access::Write);
@@ -158,7 +158,7 @@ impl Device {
         let why = match contents {
             _ if self.erase == Some(word) => return Ok(None),
             Contents::Nothing | Contents::Foreign => {
-                "data that is no pool: give another device, or".into()
+                "data that is not a mneme pool: give another device, or".into()
             }
             Contents::Unreadable(_, why) => format!("a pool, but {why}: {stop}"),
             Contents::Pool(found) => {
@@ -177,7 +177,7 @@ impl Device {
                 }
             }
         };
-        Err(format!("it holds {why} add ,erase={word} to destroy it"))
+        Err(format!("the device holds {why} add ,erase={word} to destroy it"))
     }
 }
 
@@ -237,19 +237,19 @@ fn geometry(bytes: u64, device_bytes: u64) -> Result<Geometry, String> {
     }
     if bytes > device_bytes {
         return Err(format!(
-            "{bytes} bytes are asked, the device has {device_bytes}"
+            "{bytes} bytes requested, but the device has {device_bytes}"
         ));
     }
     let below = bytes - bytes % EXTENT_BYTES;
     let above = bytes.next_multiple_of(EXTENT_BYTES);
     if below != above {
         return Err(format!(
-            "{bytes} bytes are no multiple of 2 MiB: it needs {above} ({}), or give size={}",
+            "{bytes} bytes is not a multiple of 2 MiB: it needs {above} ({}), or give size={}",
             size_words(above),
             size_words(below)
         ));
     }
     let extents = u32::try_from(bytes / EXTENT_BYTES);
-    let extents = extents.map_err(|_| "a pool has less than 8192 TiB: give size=SIZE")?;
+    let extents = extents.map_err(|_| "a pool must be smaller than 8192 TiB: give size=SIZE")?;
     Ok(Geometry { extents })
 }

@@ -66,7 +66,7 @@ impl SharedDevice {
                 flushed: Mutex::default(),
             }));
         }
-        Err(io::Error::other("it holds no whole pool"))
+        Err(io::Error::other("it does not hold a complete pool"))
     }
 
     /// The id of the pool that the device held when it was opened.

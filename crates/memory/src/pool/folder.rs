@@ -80,16 +80,16 @@ impl Folder {
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err("another node uses the folder: stop that, or give another".into());
+                return Err("another node uses the folder: stop it, or give another folder".into());
             }
             Err(TryLockError::Error(e)) => return Err(refused(e)),
         }
         let kind = fstatfs(&lock).map_err(|e| refused(e.into()))?.f_type;
         if kind == libc::HUGETLBFS_MAGIC {
-            return Err("explicit huge pages are had by dram:SIZE,huge=2M".into());
+            return Err("hugetlbfs is not supported: use dram:SIZE,huge=2M for huge pages".into());
         }
         check_holes(&lock).map_err(|error| {
-            format!("fallocate fails there: {error}: give another file system, or a dram: pool")
+            format!("fallocate failed: {error}: give another file system, or a dram: pool")
         })?;
         let mut folder = Self {
             root: root.into(),
@@ -157,19 +157,19 @@ impl Folder {
         let (free, total) = free_and_total(fstatvfs(&self.lock).map_err(|e| e.to_string())?);
         if limit > total {
             return Err(format!(
-                "{limit} bytes are asked, its file system has {total}"
+                "{limit} bytes requested, but its file system has {total}"
             ));
         }
         let kept = self.kept_bytes();
         if kept > limit {
             return Err(format!(
-                "it holds {kept} bytes of sealed rows: give it at least as much"
+                "the folder already holds {kept} bytes of sealed rows: give at least that size"
             ));
         }
         if kept + free < limit {
             return Err(format!(
-                "its file system has {free} bytes free beside the {kept} that it holds: free some, \
-                 or give a smaller size"
+                "its file system has only {free} bytes free, plus {kept} that the pool holds: \
+                 free some space, or give a smaller size"
             ));
         }
         Ok(())
@@ -249,7 +249,7 @@ fn read_sealed_header(file: &File) -> Result<Option<RegionHeader>, String> {
     let wanted = kept_bytes(&header, metadata.len());
     let found = metadata.blocks() * 512;
     if found < wanted {
-        return Err(format!("it has {found} bytes of {wanted}"));
+        return Err(format!("only {found} of its {wanted} bytes are allocated"));
     }
     Ok(Some(header))
 }

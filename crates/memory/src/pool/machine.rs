@@ -27,7 +27,7 @@ pub(super) fn check_machine(spec: &PoolSpec, sysfs: &Sysfs) -> Result<(), String
             None => return Err(format!("this machine has no NUMA node {node}: {remedy}")),
             Some(has) if asked > has => {
                 return Err(format!(
-                    "{asked} bytes are asked, NUMA node {node} has {has}: {remedy}"
+                    "{asked} bytes requested, but NUMA node {node} has {has}: {remedy}"
                 ));
             }
             Some(_) => {}
@@ -35,7 +35,7 @@ pub(super) fn check_machine(spec: &PoolSpec, sysfs: &Sysfs) -> Result<(), String
     }
     if let Some(total) = machine_bytes().filter(|total| asked > *total) {
         return Err(format!(
-            "{asked} bytes are asked, the machine has {total}: give a smaller --memory"
+            "{asked} bytes requested, but the machine has {total}: give a smaller --memory"
         ));
     }
     if spec.huge
@@ -43,7 +43,7 @@ pub(super) fn check_machine(spec: &PoolSpec, sysfs: &Sysfs) -> Result<(), String
         && free < asked
     {
         return Err(format!(
-            "huge pages for {free} bytes are free; set vm.nr_hugepages to {} or more",
+            "only {free} bytes of huge pages are free; set vm.nr_hugepages to {} or more",
             asked.div_ceil(EXTENT_BYTES)
         ));
     }

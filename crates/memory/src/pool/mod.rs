@@ -93,7 +93,7 @@ pub enum PoolError {
     },
     /// The file system of the pool's folder is full, though the pool's limit is not reached.
     #[error(
-        "{} has no room for {asked} more bytes, {free} are free: free some on its file system",
+        "{} has no room for {asked} more bytes, {free} are free: free some space there",
         folder.display()
     )]
     NoRoom {
@@ -419,7 +419,7 @@ impl Pool {
                 PoolError::too_large(what, runs as u64, RUNS_MAX as u64)
             }
             DeviceError::Taken => {
-                self.unfit("another node has taken the device: give each its own")
+                self.unfit("another node has taken the device: each needs its own")
             }
             DeviceError::Mapping(error) => {
                 PoolError::system(format!("mapping {}", self.spec), error)

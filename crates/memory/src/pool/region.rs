@@ -129,7 +129,7 @@ impl Region {
     fn on_device(pool: &Arc<Pool>, name: &str, shared: bool) -> Result<Arc<Self>, PoolError> {
         let device = pool
             .device()
-            .ok_or_else(|| pool.unfit("it is not claimed yet"))?;
+            .ok_or_else(|| pool.unfit("the device is not claimed yet"))?;
         let entry = Entry::create(device).map_err(|error| pool.refusal(error))?;
         let backing = Backing::Device { entry, shared };
         Ok(Self::register(pool, name, backing))

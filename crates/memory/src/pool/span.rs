@@ -282,8 +282,9 @@ impl Span {
         match pool.spec().numa.and_then(misplaced) {
             None => Ok(()),
             Some(other) => Err(pool.unfit(format!(
-                "pages of it are on NUMA node {other}: allow its node in cpuset.mems, and bring \
-                 CXL memory online with `daxctl reconfigure-device --mode=system-ram --no-movable`"
+                "some of its pages landed on NUMA node {other}: allow the pool's node in \
+                 cpuset.mems, and bring CXL memory online with \
+                 `daxctl reconfigure-device --mode=system-ram --no-movable`"
             ))),
         }
     }

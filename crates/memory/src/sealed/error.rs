@@ -23,7 +23,7 @@ pub enum SealError {
     },
     /// The number of keys is wrong (a dense shard takes none, a hashed one takes one per row), or
     /// the bytes are not whole rows. No row was written.
-    #[error("{what}: {got} came, {expected} are needed")]
+    #[error("{what}: got {got}, expected {expected}")]
     Shape {
         /// The quantity that is wrong.
         what: &'static str,
@@ -53,10 +53,10 @@ pub enum SealError {
         second: u64,
     },
     /// The file of a shard on disk cannot be written.
-    #[error("the node's disk does not take the rows: {0}")]
+    #[error("the node's disk cannot store the rows: {0}")]
     Disk(String),
     /// The system has refused pages that the pool had reserved.
-    #[error("the node's memory does not take the rows: {0}")]
+    #[error("the node's memory cannot hold the rows: {0}")]
     Memory(String),
 }
 
@@ -139,7 +139,7 @@ pub enum SealedFileError {
         computed: u32,
     },
     /// The file is another shard's.
-    #[error("{}: holds shard {found} of cluster {cluster}, {expected} was asked", path.display())]
+    #[error("{}: holds shard {found} of cluster {cluster}, expected {expected}", path.display())]
     OtherShard {
         /// The file.
         path: PathBuf,

@@ -147,7 +147,7 @@ fn another_region_is_refused_by_what_differs() {
     };
     let other_cluster = with(|spec| spec.cluster = ClusterId(2));
     for (other, part) in [
-        (other_cluster, "its cluster is 1, 2 was asked"),
+        (other_cluster, "its cluster is 1, expected 2"),
         (with(|spec| spec.shard = shard_at(3)), "shard"),
         (with(|spec| spec.region = RegionId(11)), "region"),
         (with(|spec| spec.generation = Generation(11)), "generation"),

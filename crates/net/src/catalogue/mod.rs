@@ -225,7 +225,7 @@ impl CatalogueLink {
                     Ok(CatalogueResponse::NotLeader { leader: Some(_) }) => {
                         // The leader is known, so reset the backoff.
                         failures *= u32::from(pace == Pace::Spread);
-                        last = String::from("it changes its leader");
+                        last = String::from("its leader is changing");
                     }
                     Ok(CatalogueResponse::NotLeader { leader: None }) => {
                         last = String::from(
@@ -295,7 +295,7 @@ impl CatalogueLink {
                     link.close("nothing was heard from it");
                 }
                 self.forget(&link);
-                return Err(AttemptError::Member(format!("{} fell silent", link.peer_addr())));
+                return Err(AttemptError::Member(format!("{} stopped answering", link.peer_addr())));
             }
         };
         let answer = match answer {
@@ -456,7 +456,7 @@ impl CatalogueLink {
                 .map(|(_, term)| term);
             if known.is_some_and(|term| hello.term < term) {
                 hello.link.close("the catalogue was rebuilt since");
-                let why = "is of the catalogue that was lost and rebuilt: end it";
+                let why = "is a member of the old catalogue, which has been rebuilt: stop it";
                 return Err(AttemptError::Member(format!("{at} {why}")));
             }
             // While the link is unbound, do not overwrite the term recorded for another cluster.
@@ -471,7 +471,7 @@ impl CatalogueLink {
                  lost run `mneme catalogue rebuild`"
             )
         } else {
-            format!("{at} belongs to another cluster: it is not asked")
+            format!("{at} belongs to another cluster and is ignored")
         };
         hello.link.close("it belongs to another cluster");
         Err(AttemptError::Member(why))

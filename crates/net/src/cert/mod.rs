@@ -153,10 +153,10 @@ pub enum CertError {
         source: io::Error,
     },
     /// The directory already holds an authority.
-    #[error("{} holds an authority already: what it issued would lose its issuer", .0.display())]
+    #[error("{} already holds an authority: a new one would reject its certificates", .0.display())]
     AuthorityExists(PathBuf),
     /// The name is not valid in a certificate.
-    #[error("'{0}' cannot name a principal: use letters, digits, '-', '_' and '.'")]
+    #[error("'{0}' is not a valid principal name: use letters, digits, '-', '_' and '.'")]
     Name(String),
     /// A file's content is not what was expected.
     #[error("{}: {why}", path.display())]

@@ -141,7 +141,7 @@ impl Serving {
             let addr = incoming.remote_address();
             let is_full = |links: &FairSemaphore| !links.has_capacity(&[Party::at(addr.ip())]);
             if self.links.as_ref().is_some_and(is_full) {
-                self.failed(addr, "its host has as many links as it may");
+                self.failed(addr, "its host has reached the limit of links");
                 incoming.refuse();
                 continue;
             }
@@ -184,7 +184,7 @@ impl Serving {
         };
         let Ok(Some(_permit)) = timeout(HANDSHAKE_WAIT, turn).await else {
             incoming.refuse();
-            return self.failed(addr, "too many handshakes wait");
+            return self.failed(addr, "too many handshakes are waiting");
         };
         mneme_host::reached("a handshake");
         match self.handshake(incoming, runtime).await {
@@ -230,7 +230,7 @@ impl Serving {
         let for_clients = self.client_runtime.get().filter(|_| !is_server);
         // The driver must also run after a failure, to send the close to the dialer.
         for_clients.unwrap_or(&home).spawn(driver);
-        greeted.map_err(|_| "it took too long")?
+        greeted.map_err(|_| "the handshake timed out")?
     }
 
     fn failed(&self, addr: SocketAddr, why: &str) {

@@ -31,9 +31,9 @@ impl Endpoint {
             .dial(link.peer_addr(), link.peer().into(), deadline)
             .await
         {
-            Ok(fresh) if link.renew(&fresh) => tracing::debug!(peer = %link.peer(), "made anew"),
+            Ok(fresh) if link.renew(&fresh) => tracing::debug!(peer = %link.peer(), "link renewed"),
             Ok(_) => {}
-            Err(error) => tracing::debug!(%error, "a link was not made anew yet"),
+            Err(error) => tracing::debug!(%error, "cannot renew a link yet"),
         }
         self.0.guard.reschedule(&link);
     }
@@ -66,7 +66,7 @@ fn warn(identity: &Identity) {
     let dir = identity.dir().display();
     tracing::warn!(
         "the certificate of {principal} expires on {}: run `mneme cert issue {} --role {} \
-         --authority AUTHORITY --out {dir}`; this process takes it up without a restart",
+         --authority AUTHORITY --out {dir}`; this process reloads it without a restart",
         utc(identity.not_after()),
         principal.name,
         principal.role,

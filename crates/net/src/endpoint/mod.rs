@@ -283,7 +283,7 @@ impl Endpoint {
                 None => self.0.peers.forget(&target),
             }
         }
-        let why = HandshakeFault::Other("a certificate ended during the handshake".into());
+        let why = HandshakeFault::Other("a certificate became invalid during the handshake".into());
         Err(NetError::Handshake { addr, why })
     }
 

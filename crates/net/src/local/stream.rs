@@ -160,11 +160,11 @@ impl FrameStream {
         let request = header.request.get();
         if arriving.bytes > end {
             let more = arriving.bytes - end;
-            let why = format!("{more} B follow it before it is answered");
+            let why = format!("{more} more bytes arrived before it was answered");
             return Err(malformed(request, why).into());
         }
         if arriving.files.lost {
-            let why = "its files were lost: this process has too many open (ulimit -n)".into();
+            let why = "its descriptors were dropped: too many open files (ulimit -n)".into();
             return Err(malformed(request, why).into());
         }
         let body = Bytes::from_owner(arriving.buffer).slice(FRAME_HEADER_BYTES..end);

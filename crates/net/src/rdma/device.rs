@@ -296,7 +296,7 @@ impl Object {
         }
         let device = self.device.name();
         let kind = self.handle.0;
-        tracing::error!(device, ?kind, %error, "the device keeps it: its memory is given up");
+        tracing::error!(device, ?kind, %error, "cannot destroy an RDMA resource: leaking it");
         std::mem::forget((needs, self.device.clone()));
         false
     }

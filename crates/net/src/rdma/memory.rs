@@ -328,7 +328,7 @@ impl Landing {
             return Ok(());
         }
         if !domain.device().limits().fork_safe {
-            let why = "before Linux 5.13 a fork would take the pages from it".into();
+            let why = "registered pages are not fork-safe before Linux 5.13".into();
             return Err(RdmaError::Verb {
                 what: "write a caller's memory",
                 why,

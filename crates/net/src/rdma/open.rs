@@ -54,7 +54,7 @@ impl Rdma {
         match self {
             _ if !devices.is_empty() => Ok(devices),
             Self::On(choice) => Err(choice.absent()),
-            _ => Err(RdmaError::NoDevice("it has been removed".into())),
+            _ => Err(RdmaError::NoDevice("the device has been removed".into())),
         }
     }
 
@@ -137,7 +137,7 @@ pub fn survey() -> Result<Vec<PortFacts>, RdmaError> {
 mod verbs {
     use super::{Device, DeviceChoice, PortFacts, RdmaError};
 
-    const WHY: &str = "this build has no support for it: build it with `--features rdma`";
+    const WHY: &str = "this build has no RDMA support: rebuild with `--features rdma`";
 
     pub(super) fn open(
         _: &DeviceChoice,

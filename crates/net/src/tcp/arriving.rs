@@ -100,7 +100,7 @@ impl Arriving {
         let (header, kind) = self.head.expect("the frame is whole");
         let request = header.request.get();
         if self.plain > self.frame_bytes() || self.received > self.opened {
-            let why = "more bytes follow it before it is answered".into();
+            let why = "more bytes arrived before it was answered".into();
             return Err(malformed(request, why));
         }
         let found = self.crc;

@@ -88,7 +88,7 @@ impl TcpListener {
                     tokio::spawn(boxed(handshakes.clone().admit(socket, addr)));
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "no TCP connection was accepted: too many open files?");
+                    tracing::warn!(%error, "cannot accept a TCP connection: too many open files?");
                     tokio::time::sleep(HTTP_ACCEPT_PAUSE).await;
                 }
             }
@@ -100,7 +100,7 @@ impl Handshakes {
     async fn admit(self: Arc<Self>, socket: TcpStream, addr: SocketAddr) {
         let admitting = async {
             let permit = self.permits.clone().take(vec![Party::at(addr.ip())]).await;
-            let permit = permit.ok_or_else(|| io::Error::other("its host has too many"))?;
+            let permit = permit.ok_or_else(|| io::Error::other("its host has too many connections"))?;
             self.pacer.turn(addr.ip(), &Handle::current()).await;
             let (stream, certificate) = self.authenticate(socket).await?;
             let arrival = TcpArrival::new(stream, certificate, addr, self.endpoint.guard())?;

@@ -395,7 +395,7 @@ async fn bad_frames_end_their_connection() {
         (changed(4, 99), Some("version")),
         (changed(6, 99), Some("unknown frame kind")),
         (changed(19, 0xff), Some("over the limit")),
-        (good.repeat(2), Some("more bytes follow")),
+        (good.repeat(2), Some("more bytes arrived")),
         (changed(6, FrameKind::Push as u8), None),
         (changed(8, 1), None),
         (changed(16, 1), None),

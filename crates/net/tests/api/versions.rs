@@ -165,7 +165,7 @@ async fn an_old_server_serves_clients_and_no_node() {
     };
     let (theirs, ours) = (wire1::VERSION, WIRE_VERSION);
     assert_eq!(why, HandshakeFault::Version { theirs, ours });
-    assert_contains!(why, "upgrade the peer; from 0.2.0, stop all");
+    assert_contains!(why, "upgrade the peer; to upgrade from 0.2.0, first stop all");
 
     let body = vec![codec::encode_bytes(&about_a_table())];
     let answer = link
