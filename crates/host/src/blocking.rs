@@ -88,7 +88,7 @@ impl Wakeup {
 pub struct NiceThreads(Option<Runtime>);
 
 impl NiceThreads {
-    /// Starts one thread that is nicer than this one by `niceness`. More start as tasks block.
+    /// Starts one thread, with this thread's nice value plus `niceness`. More start as tasks block.
     ///
     /// # Errors
     /// The system refuses another thread.

@@ -1,4 +1,4 @@
-//! A count of the process's work on rows in bulk, by which a client tells slow from stuck.
+//! Counts the process's steps of bulk work, so that a client can tell a slow node from a stuck one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

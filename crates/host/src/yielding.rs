@@ -53,8 +53,8 @@ pub fn scope<T>(work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Like [`scope`]. `shares_core` says that requests have no other core to go to, so that work which
-/// cannot yield should be left for later.
+/// Like [`scope`]. Set `shares_core` if requests must run on this same core. Work that cannot yield
+/// should then be deferred.
 #[doc(hidden)]
 pub fn scope_sharing<T>(shares_core: bool, work: impl FnOnce() -> T) -> T {
     if_simulated!(|_host| work());
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_debt_outlasts_its_scope_and_savings_do_not() {
+    fn only_a_negative_budget_carries_over_to_the_next_scope() {
         for (left_ns, kept_ns) in [(-9, -9), (9, 0)] {
             scope(|| BUDGET.set(Budget { bytes: 0, left_ns }));
             assert_eq!(scope(|| BUDGET.get().left_ns), kept_ns);

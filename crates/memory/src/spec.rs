@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_by_name() {
+    fn invalid_specs_are_refused_with_the_reason() {
         for (text, part) in [
             ("8GiB", "kind and a colon"),
             ("file:/dev/shm/x", "',size=' must follow"),
@@ -353,7 +353,10 @@ mod tests {
             ("dax:/dev/dax0.0,size=0", "size is 0"),
             ("dax:/dev/dax0.0,coherence=multi-host", "add trust=shared"),
             ("dax:/dev/dax0.0,coherence=yes", "none of host, multi-host"),
-            ("dax:/dev/dax0.0,erase=yes", "a pool id from the node's error"),
+            (
+                "dax:/dev/dax0.0,erase=yes",
+                "a pool id from the node's error",
+            ),
             ("dax:/dev/dax0.0,trust=all", "'trust=all' is unknown"),
             ("numa:2", "',size=' must follow"),
             ("numa:-1,size=1GiB", "not a number"),

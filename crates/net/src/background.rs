@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn it_goes_on_when_callers_give_up() {
+    async fn the_work_continues_when_its_callers_are_cancelled() {
         let background = Background::current();
         let (flight, begun) = (SingleFlight::default(), Arc::new(AtomicU32::new(0)));
         let release = Arc::new(Notify::new());

@@ -14,8 +14,8 @@ use crate::limits::{BATCH_FLOOD_ITEMS, BATCH_LULL, BATCH_PAUSE_MAX, BATCH_PAUSE_
 #[derive(Debug)]
 pub struct Batcher<I, O> {
     waiting: Mutex<VecDeque<(I, oneshot::Sender<O>)>>,
-    /// Held by the sender. It has the time at which the next batch may begin, and the number of
-    /// items since the last lull.
+    /// Locked by the caller that sends. Holds the earliest time for the next batch, and the number
+    /// of items sent since the queue was last idle.
     sending: tokio::sync::Mutex<Option<(Instant, usize)>>,
     items_max: usize,
 }
@@ -31,12 +31,12 @@ impl<I: Clone, O> Batcher<I, O> {
         }
     }
 
-    /// Returns the outcome of `item` in a batch that began after this call. `send` returns those of
-    /// the first items, at least one. The other items are sent again, as are all if their sender
-    /// fails or is cancelled.
+    /// Sends `item` in a batch that begins after this call, and returns its outcome. `send` returns
+    /// outcomes for a non-empty prefix of the batch, and the remaining items are sent again. So is
+    /// the whole batch if the caller that sends it fails or is cancelled.
     ///
     /// # Errors
-    /// That of this caller's own `send`.
+    /// The error of `send`, if this caller was the one that sent the batch.
     pub async fn run<E, F>(&self, item: I, send: impl Fn(Vec<I>) -> F) -> Result<O, E>
     where
         F: Future<Output = Result<Vec<O>, E>>,

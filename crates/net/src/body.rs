@@ -136,7 +136,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn however_it_is_cut_the_bytes_are_the_same(
+        fn a_body_reads_the_same_however_it_is_chunked(
             sizes in prop::collection::vec(0usize..3000, 0..12),
             reads in prop::collection::vec(0usize..4000, 0..12),
         ) {

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn idle_buffers_are_bounded() {
         let buffers = Arc::new(Buffers::default());
         let large: Vec<Buffer> = (0..6).map(|_| buffers.take()).collect();
         for mut buffer in large {

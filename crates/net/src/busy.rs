@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_of_nothing_never_polls() {
+    fn a_zero_bound_never_polls() {
         let waits = Waits::new(0);
         waits.begin(5);
         assert!(!waits.is_short() && !waits.is_polling(5));

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_certificate_of_this_end_hurries_what_it_dialled() {
+    fn a_new_local_certificate_renews_dialled_links_at_once() {
         let mut dialled = Dates::dialled(at(1000), at(1000), at(0));
         assert_eq!(dialled.due(at(10)), None);
         dialled.renew_now(at(10));

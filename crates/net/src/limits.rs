@@ -85,7 +85,7 @@ pub const INITIAL_RTT: Duration = Duration::from_millis(30);
 
 /// [`INITIAL_RTT`] for a client's dial of the catalogue. QUIC retransmits after three round trips,
 /// which must exceed [`HANDSHAKE_WAIT`]. Otherwise each waiting client sends five packets instead
-/// of one, and an overloaded member falls behind with those of Raft and of leases.
+/// of one, and an overloaded member falls behind with the packets of Raft and of leases.
 pub(crate) const CATALOGUE_CLIENT_RTT: Duration = Duration::from_millis(200);
 const _: () = assert!(3 * CATALOGUE_CLIENT_RTT.as_millis() > HANDSHAKE_WAIT.as_millis());
 
@@ -109,8 +109,8 @@ pub const CATALOGUE_KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// release 0.4.0 apply it to clients too.
 pub const CATALOGUE_IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// [`KEEP_ALIVE`] for a client's link to the catalogue. It is most of what an idle client costs a
-/// member, and most of the time in which such a client notices a lost leader.
+/// [`KEEP_ALIVE`] for a client's link to the catalogue. Keep-alives are the main cost of an idle
+/// client to a member, and their interval dominates the time it takes to notice a lost leader.
 pub(crate) const CATALOGUE_CLIENT_KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// Peers whose TLS sessions a dialer caches, at a few kilobytes each: enough for a large cluster.
@@ -386,13 +386,13 @@ pub const SUSPENSIONS: [Duration; 2] = [Duration::from_millis(250), Duration::fr
 pub(crate) const BUSY_PEER_PAUSES: [Duration; 2] =
     [Duration::from_millis(250), Duration::from_secs(2)];
 
-/// More items than this without a lull are a flood, as when a node of thousands of tables restarts.
+/// Batches are paced after this many items in a row, as when a node with many tables restarts.
 pub(crate) const BATCH_FLOOD_ITEMS: usize = 256;
 
-/// The time without a shared request that ends a flood.
+/// Pacing ends after this long without a batch.
 pub(crate) const BATCH_LULL: Duration = Duration::from_secs(1);
 
-/// In a flood, a shared request waits this long for each further item of the one before.
+/// A paced batch is delayed by this much for each item after the first in the previous batch.
 pub(crate) const BATCH_PAUSE_PER_ITEM: Duration = Duration::from_millis(10);
 
 /// The longest such pause.
@@ -506,7 +506,7 @@ pub(crate) const RDMA_LISTED_EVERY: Duration = Duration::from_secs(2);
 /// again after this many seconds, and then after pauses that grow by this factor.
 pub(crate) const RDMA_LISTING_BACKOFF: u32 = 5;
 
-/// The longest such pause. A device whose permissions were mended is found within it.
+/// The longest such pause. A device whose permissions were fixed is found within it.
 pub(crate) const RDMA_LISTING_PAUSE_MAX: Duration = Duration::from_secs(600);
 
 /// The most queue pairs for READs that share a completion queue on a node.

@@ -184,7 +184,7 @@ pub(crate) fn udp_socket(addr: SocketAddr, options: &LinkOptions) -> io::Result<
 
 const ALLOW_IT: &str = "allow it in the seccomp profile";
 
-/// Receives no packets by the call that quinn uses. quinn would retry a refused one forever.
+/// Probes the receive call that quinn uses, which quinn would retry forever if it is refused.
 fn refusal_to_receive(socket: &socket2::Socket) -> Option<Errno> {
     let mut headers = MultiHeaders::<()>::preallocate(0, None);
     let mut none: [[io::IoSliceMut<'_>; 0]; 0] = [];

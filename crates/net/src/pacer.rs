@@ -1,4 +1,4 @@
-//! Begins work that can wait only as fast as a runtime gets through it.
+//! Limits the rate of deferrable work to what a runtime can keep up with.
 //!
 //! Each piece of work holds a permit until a short timer on that runtime has fired, and then for a
 //! multiple of the timer's delay. Whatever delays timers thus slows the work down: a long run
@@ -18,7 +18,7 @@ use crate::semaphore::{FairSemaphore, Party};
 pub struct Pacer(FairSemaphore);
 
 impl Pacer {
-    /// A pacer that gives `burst` turns at once, and lets `waiting` callers wait.
+    /// Creates a pacer with `burst` permits and a queue for `waiting` callers.
     #[must_use]
     pub fn new(burst: usize, waiting: usize) -> Self {
         Self(FairSemaphore::new(burst, waiting))

@@ -376,7 +376,9 @@ impl Inner {
         let address = &self.address;
         let is_member = self.expected.role == Role::Catalogue;
         match &dialled {
-            Ok(_) if is_member && was_away => tracing::info!(%address, "a member is reachable again"),
+            Ok(_) if is_member && was_away => {
+                tracing::info!(%address, "a member is reachable again")
+            }
             Err(why) if is_member && !was_away => {
                 tracing::warn!(%address, %why, "a member is unreachable");
             }

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn retransmissions_without_an_answer_end_it() {
+    fn unanswered_retransmissions_mark_the_peer_as_gone() {
         let mut silence = Silence::default();
         silence.check(5, 5);
         let backing_off = [12, 13, 14, 14, 15, 15, 15, 15];

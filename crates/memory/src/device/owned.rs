@@ -105,7 +105,9 @@ impl Device {
             // Allocate now: a page fault on a full file system would kill the process.
             let bytes = bytes_of(geometry.extents);
             rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes).map_err(|e| {
-                format!("cannot allocate the file: {e}; free some space, or use another file system")
+                format!(
+                    "cannot allocate the file: {e}; free some space, or use another file system"
+                )
             })?;
         }
         let mapped = MappedDirectory::new(file, 0..bytes_of(whole.data().start), Access::Write);
@@ -177,7 +179,9 @@ impl Device {
                 }
             }
         };
-        Err(format!("the device holds {why} add ,erase={word} to destroy it"))
+        Err(format!(
+            "the device holds {why} add ,erase={word} to destroy it"
+        ))
     }
 }
 

@@ -239,7 +239,7 @@ proptest! {
     }
 
     #[test]
-    fn a_crash_while_formatting_asks_for_no_new_word_of_the_operator(torn: u64) {
+    fn a_crash_while_formatting_needs_no_new_erase_option(torn: u64) {
         let mut used = zeros(GEOMETRY);
         superblock(1).format(&mut used, 0);
         for image in [zeros(GEOMETRY), vec![0xA5; used.len()], used] {
@@ -303,7 +303,7 @@ fn regions_that_grow_in_turn_fill_the_pool_with_few_runs() {
 
 /// I-12: an allocation that needs more runs than a record holds fails and changes nothing.
 #[test]
-fn scattered_extents_serve_as_far_as_a_record_reaches() {
+fn a_fragmented_device_allocates_up_to_the_limit_of_runs() {
     let mut table = empty(Geometry { extents: 800 });
     let entries: Vec<_> = (0..table.free_extents())
         .map(|_| seal(&mut table, 1))

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn holds_keys_up_to_its_load_and_takes_them_out() {
+    fn keys_are_inserted_up_to_the_load_limit_and_removed() {
         let table = Table::heap(64, 0x5EED);
         let keys: Vec<u64> = (0..358).map(|i| mix64(i) & !7).collect();
         let mut full = 0;
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn moved_sends_readers_on_and_spilled_is_remembered_on_the_way() {
+    fn lookups_follow_moved_buckets_and_keep_the_spilled_flag() {
         let (old, next) = (Table::heap(2, 1), Arc::new(Table::heap(4, 1)));
         let keys = [10, 11];
         old.put(&old.candidates(10), 0);

@@ -170,7 +170,7 @@ mod tests {
 
     /// The strides match those that clients compute from the table's spec alone.
     #[test]
-    fn slots_are_as_far_apart_as_everybody_computes() {
+    fn strides_match_the_protocols_layout() {
         for (kind, keyed) in [
             (TableKind::Hashed, true),
             (TableKind::Dense { rows: 9 }, false),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_of_known_tables() {
+    fn planned_bytes_match_known_tables() {
         assert_eq!(mutable_bytes(0, 256, 256, true), 0);
         // A few rows: a page each for header, rows, state and index.
         assert_eq!(mutable_bytes(14, 256, 256, true), 16 << 10);

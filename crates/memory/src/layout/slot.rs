@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_are_no_row() {
+    fn a_zeroed_slot_holds_no_row() {
         let slot = SlotHeader::zeroed();
         assert_eq!(slot.read(0, || panic!("copied")), SlotRead::Other);
     }

@@ -1,4 +1,4 @@
-//! Gives optimizer state to a store that has none. Rows stay where they are, so readers go on.
+//! Adds optimizer state to a store that has none. Rows do not move, so readers are not disturbed.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub struct AddedState {
 }
 
 impl AddedState {
-    /// The bytes that it has yet to take from its pool.
+    /// The bytes that remain to be reserved in the pool.
     ///
     /// # Errors
     /// [`PoolError::TooLarge`].
@@ -32,7 +32,7 @@ impl AddedState {
         self.state.slab.bytes_needed(self.slots, &self.pool)
     }
 
-    /// Takes its memory from the pool. That of a dense shard is not populated yet.
+    /// Reserves the state's memory in the pool. For a dense shard it is not populated yet.
     ///
     /// # Errors
     /// [`PoolError`] if the pool is full, or a system call fails.
@@ -75,7 +75,7 @@ impl AddedState {
 }
 
 impl MutableWriter {
-    /// Prepares the state `initial`, which is not empty, for each row. It takes no memory yet.
+    /// Prepares to give each row the non-empty state `initial`. No memory is allocated yet.
     #[doc(hidden)]
     #[must_use]
     pub fn new_state(&self, region: RegionId, initial: Vec<u8>) -> AddedState {

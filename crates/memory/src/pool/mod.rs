@@ -342,8 +342,9 @@ impl Pool {
         self.spec.folder.is_none() && self.spec.device.is_none() && !self.spec.huge
     }
 
-    /// Lends half of the free bytes, up to `most`, unless half as many are lent already. They still
-    /// count as free: the result of `borrow` is dropped before anything else takes them.
+    /// Lends half of the free bytes, up to `most`, to `borrow`, unless the current loan is at least
+    /// half that size. Lent bytes still count as free: the result of `borrow` is dropped before
+    /// they are allocated to anything else.
     #[doc(hidden)]
     pub fn lend<T: Debug + Send + 'static>(&self, most: u64, borrow: impl FnOnce(u64) -> T) {
         let mut loan = lock(&self.loan);
@@ -478,7 +479,7 @@ mod tests {
 
     /// I-12: what goes over the limit is refused with the three numbers, and changes nothing.
     #[test]
-    fn full_changes_nothing() {
+    fn a_refused_allocation_leaves_the_pool_unchanged() {
         let pool = Pool::open(PoolSpec::dram(4 << 20)).unwrap();
         let mut first = pool.take(3 << 20).unwrap();
         let error = pool.take((1 << 20) + 1).unwrap_err();

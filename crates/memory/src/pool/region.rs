@@ -417,7 +417,7 @@ mod tests {
     /// A shared descriptor reads what is written, cannot write, and reads zeros after the
     /// release (I-6).
     #[test]
-    fn shared_descriptor_is_read_only_and_outlives_nothing() {
+    fn shared_descriptor_is_read_only_and_keeps_no_freed_rows() {
         let pool = pool();
         let region = Region::create(&pool, "test").unwrap();
         let taken = pool.take(64 << 10).unwrap();

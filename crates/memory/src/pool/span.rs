@@ -26,7 +26,7 @@ pub(crate) struct Span {
     map: Mapping,
     bytes: u64,
     offset: u64,
-    /// The bytes at its start whose pages in the file hold the rows of another span.
+    /// The length of the prefix whose file pages hold another span's rows, and are not freed here.
     borrowed: u64,
     /// Whether the memory was freed permanently. The lock is held while huge pages are made.
     retired: Mutex<bool>,

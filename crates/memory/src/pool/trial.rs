@@ -1,4 +1,4 @@
-//! Tries on one page what regions need of the kernel, so that a node need not find out at a push.
+//! Probes the system calls that regions need, so that a node fails at start instead of at a push.
 
 use std::io;
 
@@ -17,11 +17,11 @@ pub struct Optional {
     pub punching: io::Result<()>,
 }
 
-/// Takes a region of DRAM through its life. The process must be allowed files of
+/// Creates, uses and frees one page of a DRAM region. The file size limit must allow
 /// [`crate::REGION_FILE_BYTES`].
 ///
 /// # Errors
-/// The step without which no row can be stored.
+/// The error of a step that is required to store rows.
 pub fn run() -> Result<Optional, PoolError> {
     let pool = Pool::open(PoolSpec::dram(EXTENT_BYTES))?;
     let region = Region::create(&pool, "mneme-trial")?;

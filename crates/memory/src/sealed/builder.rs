@@ -62,7 +62,7 @@ impl SealedBuilder {
         Self::with_pages(pool, spec, populated_bytes)
     }
 
-    /// Has the rows written to a file with the temporary name `path` as they arrive, if the disk
+    /// Writes the rows to a file with the temporary name `path` as they arrive, if the disk
     /// allows it. [`SealedShard::save`] completes and renames the file.
     #[doc(hidden)]
     pub fn write_early(&mut self, path: &Path, shared: &Arc<SharedDisk>) {

@@ -203,8 +203,8 @@ impl FileImage {
         Ok(rest[..bytes_max.min(rest.len())].into())
     }
 
-    /// Whether the memory is intact from which [`FileImage::piece`] has just given `bytes` at
-    /// `offset`. The first piece of a chunk has the whole chunk checked.
+    /// Checks the memory behind the `bytes` at `offset` that [`FileImage::piece`] has just
+    /// returned. For the first piece of a chunk, the whole chunk is checked.
     #[doc(hidden)]
     pub fn is_intact(&self, shard: &SealedShard, offset: u64, bytes: usize) -> bool {
         let at = match offset.checked_sub(self.head.len() as u64) {

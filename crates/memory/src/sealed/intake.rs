@@ -1,5 +1,5 @@
 //! Computes the digests of a shard in memory, and writes its file, while its rows arrive. The rows
-//! are then still in the processor's cache, and the disk works beside the network.
+//! are then still in the processor's cache, and disk writes overlap with the transfer.
 
 use std::io;
 use std::path::Path;
@@ -36,13 +36,13 @@ impl EarlyFile {
     }
 }
 
-/// How far a slab has been summed and written.
+/// How much of a slab has been checksummed and written.
 #[derive(Debug, Default)]
 pub(super) struct Intake {
     pub(super) bytes: usize,
     /// The running CRC32C of each chunk.
     pub(super) chunks: Vec<u32>,
-    /// It is given up after any error. Saving the shard then writes all of it, or fails.
+    /// Dropped after any error. Saving the shard then writes the whole file, or fails.
     pub(super) file: Option<EarlyFile>,
 }
 
@@ -51,7 +51,7 @@ const fn slab_offset(slab: &[u8]) -> u64 {
 }
 
 impl Intake {
-    /// Begins again, with a file of the temporary name `path` whose room is reserved.
+    /// Starts over, with a preallocated file under the temporary name `path`.
     pub(super) fn with_file(slab: &[u8], path: &Path, shared: &Arc<SharedDisk>) -> Self {
         let bytes = slab_offset(slab) + slab.len() as u64;
         let file = TemporaryName::create(path.to_owned(), bytes).map(|(name, file)| EarlyFile {
@@ -66,7 +66,7 @@ impl Intake {
         }
     }
 
-    /// Takes in the whole pieces among the first `ready` bytes of `slab`.
+    /// Checksums and writes the whole pieces among the first `ready` bytes of `slab`.
     pub(super) fn advance(&mut self, slab: &[u8], ready: usize) {
         for piece in slab[self.bytes..].chunks(yielding::PIECE_BYTES) {
             if self.bytes + piece.len() > ready {

@@ -52,7 +52,7 @@ pub(crate) unsafe fn pages(first: *mut u8, bytes: u64, page_bytes: u64) -> Resul
     Ok(())
 }
 
-/// Has the kernel add 0 to `word`. If explicit huge pages have run out, that is an error, where a
+/// Makes the kernel add 0 to `word`. If explicit huge pages have run out, that is an error, where a
 /// store would raise SIGBUS.
 fn touch_in_kernel(word: &AtomicU32) -> Result<()> {
     let wake = libc::FUTEX_WAKE_OP | libc::FUTEX_PRIVATE_FLAG;

@@ -132,7 +132,7 @@ fn sealed_index_spills_nothing() {
 }
 
 #[test]
-fn another_region_is_refused_by_what_differs() {
+fn a_wrong_region_is_refused_with_the_field_that_differs() {
     let pool = pool(64 << 20);
     let (mut writer, reader) = mutable::create(&pool, &spec(MutableKind::Hashed, 16, 0)).unwrap();
     assert!(reader.share().is_err(), "no memory before the first row");
@@ -222,7 +222,7 @@ fn sealed_dense_rows_are_lent_while_their_regions_live() {
 
 /// I-3: a change of `primary_since` invalidates existing attachments.
 #[test]
-fn a_new_epoch_ends_what_was_attached() {
+fn a_new_epoch_invalidates_attachments() {
     let pool = pool(64 << 20);
     let dense = spec(MutableKind::Dense { rows: 50 }, 20, 0);
     let (mut writer, _) = mutable::create_filled(&pool, &dense, |row, out, _| {
@@ -305,7 +305,7 @@ proptest! {
     /// After any inserts, writes, deletes and growth, a second mapping either agrees with a
     /// `HashMap` or reports the key as unsettled.
     #[test]
-    fn a_second_mapping_equals_a_map(steps in steps(), row in 1usize..70) {
+    fn an_attached_reader_agrees_with_a_hash_map(steps in steps(), row in 1usize..70) {
         let pool = pool(256 << 20);
         let (mut writer, _) =
             mutable::create(&pool, &spec(MutableKind::Hashed, row as u32, 0)).unwrap();

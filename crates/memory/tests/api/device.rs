@@ -101,7 +101,7 @@ fn read(reader: &Attached, key: u64) -> u8 {
 
 /// I-5, I-13: a new region shows neither the device's old bytes nor an earlier region's rows.
 #[test]
-fn nothing_of_earlier_contents_shows() {
+fn earlier_contents_are_never_visible() {
     let device = device(6);
     let pool = open(&device);
     assert_eq!(

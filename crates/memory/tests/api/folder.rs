@@ -185,7 +185,7 @@ fn sealed_regions_are_taken_over() {
 }
 
 #[test]
-fn what_is_no_complete_sealed_region_is_removed() {
+fn files_other_than_complete_sealed_regions_are_removed() {
     let folder = tempfile::tempdir().unwrap();
     let strange = folder.path().join("notes.txt");
     fs::write(&strange, "of somebody else").unwrap();

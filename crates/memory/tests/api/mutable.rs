@@ -315,7 +315,7 @@ fn rows_are_never_torn() {
 /// I-5, I-6: rows are never torn while their pages are collapsed during reads and writes. A dropped
 /// shard has no memory, even if somebody still holds `SmallPages` of it.
 #[test]
-fn pages_are_gathered_beside_reads_and_pushes() {
+fn small_pages_are_collapsed_during_reads_and_pushes() {
     const KEYS: u64 = 60_000;
     let pool = pool(64 << 20);
     let (mut writer, reader) = mutable::create(&pool, &spec(MutableKind::Hashed, 256, 8)).unwrap();

@@ -121,7 +121,7 @@ fn hashed_rows_are_found_by_key_and_frame_keys_are_read_in_place() {
 /// I-8, I-12: an incomplete shard cannot be sealed. Rows that are out of range or of the wrong
 /// shape get a specific error and change nothing.
 #[test]
-fn refuses_what_is_incomplete_out_of_range_or_twice() {
+fn refuses_missing_out_of_range_and_duplicate_rows() {
     let pool = pool(4 << 20);
     let mut builder = SealedBuilder::new(&pool, &spec(100, 8, true)).unwrap();
     let keys: Vec<u64> = (0..100).collect();
@@ -169,7 +169,7 @@ fn refuses_what_is_incomplete_out_of_range_or_twice() {
 }
 
 #[test]
-fn shard_without_rows_is_a_shard() {
+fn an_empty_shard_is_valid() {
     let pool = pool(4 << 20);
     let directory = tempfile::tempdir().unwrap();
     for keyed in [false, true] {
@@ -190,7 +190,7 @@ fn shard_without_rows_is_a_shard() {
 }
 
 #[test]
-fn dead_shard_answers_gone_while_its_memory_still_stands() {
+fn dead_shard_answers_gone_while_still_mapped() {
     let pool = pool(4 << 20);
     let shard = sealed(&pool, 10, 16, false);
     let clone = shard.clone();
@@ -234,7 +234,7 @@ fn load(path: &Path, pool: &Arc<Pool>) -> Result<SealedShard, SealedFileError> {
 /// A saved shard loads bit for bit as a new region. A file that is truncated, extended, damaged or
 /// another shard's is refused with an error that names it, and no memory is kept.
 #[test]
-fn files_come_back_or_are_refused_by_name() {
+fn files_are_restored_or_refused_with_the_reason() {
     let pool = pool(16 << 20);
     let directory = tempfile::tempdir().unwrap();
     for keyed in [false, true] {

@@ -1,4 +1,4 @@
-//! Fetches the maps of tables. Concurrent callers share a request, and get what has changed.
+//! Fetches the maps of tables. Concurrent callers share a request, whose answer may hold deltas.
 
 use bytes::Bytes;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
@@ -19,11 +19,11 @@ impl Default for MapFetcher {
 }
 
 impl MapFetcher {
-    /// Returns a table's archived map as of now. `known` is an earlier one, with its revision. The
-    /// caller may have to wait for the `ask` of another, and so needs a timeout of its own.
+    /// Returns a table's current archived map. `known` is an earlier map with its revision. This
+    /// may wait for another caller's `ask`, so each caller needs its own timeout.
     ///
     /// # Errors
-    /// That of `ask`, or the catalogue's refusal.
+    /// The error of `ask`, or the catalogue's refusal.
     pub async fn fetch<E: From<Refusal>, F>(
         &self,
         catalogue: &super::CatalogueLink,

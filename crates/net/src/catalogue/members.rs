@@ -1,5 +1,5 @@
 //! The open links to the catalogue's members. A node keeps one to each, so that it needs no
-//! handshake after an election. A client keeps those that it has made until a leader answers it.
+//! handshake after an election. A client keeps its links only until a leader answers it.
 
 use std::sync::Mutex;
 use std::time::Instant;
@@ -60,12 +60,12 @@ impl Members {
         if !self.is_server {
             return kept.await;
         }
-        // The member may have restarted at another address, and a lease leaves no time to find out.
+        // Also dial: the member may have moved, and a lease would expire before the link times out.
         let fresh = tokio::time::sleep(CATALOGUE_QUIET).then(|()| dial);
         Ok(select_ok([kept.boxed(), fresh.boxed()]).await?.0)
     }
 
-    /// Closes a client's links to all members but the leader. Calls that wait there move to it.
+    /// Closes a client's links to all members but the leader. Pending calls retry at the leader.
     pub(super) fn keep_only(&self, leader: &Link) {
         if !self.is_server {
             for (_, link) in lock(&self.links).extract_if(.., |(_, link)| !link.is_same(leader)) {

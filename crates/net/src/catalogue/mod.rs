@@ -157,7 +157,7 @@ impl CatalogueLink {
         }
     }
 
-    /// Says that a call is waiting for news from the catalogue. The callers of
+    /// Signals that a call needs an update from the catalogue. The callers of
     /// [`CatalogueLink::ask_at_leisure`] then end their pauses, and check that their member is
     /// alive.
     #[doc(hidden)]
@@ -195,7 +195,7 @@ impl CatalogueLink {
 
     /// Like [`CatalogueLink::ask`], for callers that can wait. After a lost connection it retries
     /// at a random time within [`CATALOGUE_SPREAD`], so that clients do not all reconnect at once.
-    /// Further pauses grow. Only keep-alives tell it that its member is lost.
+    /// Later pauses grow. A lost member is detected only by keep-alives.
     ///
     /// # Errors
     /// As [`CatalogueLink::ask`].
@@ -408,7 +408,7 @@ impl CatalogueLink {
                     self.reached(hello, None);
                     return Ok(());
                 }
-                // The other members would only send this client back.
+                // The other members would only redirect this client to the leader.
                 Err(error) if lock(&self.inner.route).backs_off(clock::now()) => return Err(error),
                 // Report a rejected identity in preference to other errors, such as silence.
                 Err(error) if !fault.is_rejection() => fault = error,
@@ -493,7 +493,7 @@ impl CatalogueLink {
             if link.stats().received_bytes == heard {
                 let hello = vec![CatalogueRequest::Hello.to_bytes()];
                 let deadline = clock::now() + CATALOGUE_SILENCE;
-                // Its acknowledgement is enough.
+                // The answer does not matter: any packet shows that the member is alive.
                 let _ = link.call(FrameKind::Control, 0, hello, deadline).await;
                 if link.stats().received_bytes == heard && lock(&self.inner.route).has_choice() {
                     return;

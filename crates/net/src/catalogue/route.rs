@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn an_election_is_waited_for_and_no_longer() {
+    fn a_leaderless_member_is_given_the_time_of_one_election() {
         let start = Instant::now();
         let mut route = Route::new(vec![at(1)]);
         assert!(!route.told(None, start));
@@ -195,7 +195,7 @@ mod tests {
 
     /// A thousand callers together retry no faster than one.
     #[test]
-    fn retries_keep_a_distance() {
+    fn retries_keep_a_minimum_gap() {
         let start = Instant::now();
         let mut route = Route::new(vec![at(1)]);
         let pause = Duration::from_millis(1);

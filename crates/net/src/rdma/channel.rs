@@ -199,7 +199,7 @@ mod tests {
 
     /// I-12: a segment that violates the protocol is an error.
     #[test]
-    fn a_peer_that_breaks_the_rules_is_found_out() {
+    fn protocol_violations_are_detected() {
         let first = |bytes| segment(&mut sending(&[vec![0; bytes]])).unwrap();
         let cases = [
             ("cut short", vec![vec![0; 7]]),

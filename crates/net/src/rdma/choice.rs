@@ -62,7 +62,7 @@ impl FromStr for DeviceChoice {
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || {
             format!(
-                "'{text}' is not a valid RDMA device: write auto, or names joined by +, then any of \
+                "'{text}' is not an RDMA device: write auto, or names joined by +, then any of \
                  ,port=N,gid=N,tclass=N,sl=N,pkey=N,depth=N"
             )
         };

@@ -328,7 +328,9 @@ impl End {
         let request = frame.header.request.get();
         match &mut self.role {
             Role::Client(calls) => {
-                let (call, _place) = calls.remove(&request).ok_or("an answer matches no request")?;
+                let (call, _place) = calls
+                    .remove(&request)
+                    .ok_or("an answer matches no request")?;
                 let _ = call.send(frame); // the caller may have cancelled
             }
             Role::Node { working, .. } if *working + self.channel.queued() >= RDMA_PAIR_CALLS => {

@@ -200,7 +200,7 @@ mod tests {
     /// I-13: a host that holds its whole share and waits for more does not block other hosts. Its
     /// own waiters proceed as permits are released.
     #[tokio::test]
-    async fn who_waits_is_called_in_turn_and_nobody_is_kept_out() {
+    async fn waiters_are_served_in_turn_and_none_starves() {
         let permits = FairSemaphore::new(18, 100);
         let mut held: Vec<FairPermit> = std::iter::from_fn(|| permits.try_take(host(1))).collect();
         assert_eq!(held.len(), 16);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_gives_up_waiting_keeps_no_place() {
+    async fn a_cancelled_waiter_holds_no_permit() {
         let permits = FairSemaphore::new(1, 8);
         let held = permits.try_take(host(1)).expect("a free permit");
         let gives_up = permits.clone().take(host(2));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn as_many_wait_as_may() {
+    async fn the_number_of_waiters_is_bounded() {
         let permits = FairSemaphore::new(1, 0);
         let _held = permits.try_take(host(1)).expect("a free permit");
         assert!(permits.clone().take(host(2)).await.is_none());

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn one_alone_gets_nearly_all_and_others_still_find_room() {
+    fn a_lone_party_gets_nearly_all_permits_and_leaves_some() {
         let mut shares = Shares::new(900);
         assert_eq!(fill(&mut shares, 1), 800);
         assert_eq!(fill(&mut shares, 2), 89);
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_counts_for_all_its_parties() {
+    fn a_permit_counts_for_all_its_parties() {
         let mut shares = Shares::new(9);
         let both = std::iter::from_fn(|| shares.try_take(&["host", "ann"]).then_some(()));
         assert_eq!(both.count(), 8);
@@ -96,7 +96,7 @@ mod tests {
         /// I-12, I-13: the bound is never exceeded, a party that holds nothing gets a free permit,
         /// and no state remains for parties that have released everything.
         #[test]
-        fn places_are_bounded_and_open(
+        fn permits_are_bounded_and_a_new_party_gets_a_free_one(
             steps in prop::collection::vec((0u8..6, any::<bool>()), 0..400),
         ) {
             let mut shares = Shares::new(40);

@@ -100,7 +100,8 @@ impl Handshakes {
     async fn admit(self: Arc<Self>, socket: TcpStream, addr: SocketAddr) {
         let admitting = async {
             let permit = self.permits.clone().take(vec![Party::at(addr.ip())]).await;
-            let permit = permit.ok_or_else(|| io::Error::other("its host has too many connections"))?;
+            let permit =
+                permit.ok_or_else(|| io::Error::other("its host has too many connections"))?;
             self.pacer.turn(addr.ip(), &Handle::current()).await;
             let (stream, certificate) = self.authenticate(socket).await?;
             let arrival = TcpArrival::new(stream, certificate, addr, self.endpoint.guard())?;

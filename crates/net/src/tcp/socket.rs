@@ -79,7 +79,7 @@ impl TcpStream {
         Ok(set_tcp_nodelay(self.fd()?, true)?)
     }
 
-    /// Has reads tell when their bytes arrived, if the kernel can do that.
+    /// Enables receive timestamps, if the kernel supports them.
     pub(super) fn enable_timestamps(&mut self) {
         let enable = |fd| setsockopt(&fd, sockopt::ReceiveTimestampns, &true).is_ok();
         self.has_timestamps = self.fd().is_ok_and(enable);

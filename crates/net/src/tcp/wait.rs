@@ -35,7 +35,7 @@ impl Watcher {
         Ok(Self(epoll::create(CreateFlags::CLOEXEC)?))
     }
 
-    /// Has [`Watcher::ready`] report `token` once, when the socket can be read.
+    /// Makes [`Watcher::ready`] report `token` once, when the socket can be read.
     ///
     /// # Errors
     /// The kernel watches no more sockets for this user.

@@ -27,7 +27,7 @@ async fn fault(dialer: &Endpoint, addr: SocketAddr, expect: impl Into<Expected>)
 }
 
 #[tokio::test]
-async fn the_right_ones_link_and_know_each_other() {
+async fn valid_peers_connect_and_learn_each_others_principal() {
     let authority = Authority::new();
     let node = authority.node();
     let dialer = authority.dialer();
@@ -274,7 +274,7 @@ async fn a_client_sends_one_packet_while_a_member_may_queue_it() {
 
 /// All dialers connect, even if there are more at once than handshake permits, and some are shed.
 #[tokio::test]
-async fn a_storm_of_dialers_all_link() {
+async fn a_burst_of_dialers_all_connect() {
     let authority = Authority::new();
     let node = authority.node();
     echo(&node);

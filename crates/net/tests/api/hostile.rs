@@ -79,7 +79,7 @@ fn header(kind: FrameKind, body_bytes: u32) -> FrameHeader {
 
 /// An unknown wire version gets an explicit refusal, not silence.
 #[tokio::test]
-async fn another_version_is_refused_by_number() {
+async fn another_version_is_refused_with_its_number() {
     let hostile = Hostile::new().await;
     let mut newer = header(FrameKind::Pull, 0);
     newer.version = (WIRE_VERSION + 1).into();
@@ -90,7 +90,7 @@ async fn another_version_is_refused_by_number() {
 }
 
 #[tokio::test]
-async fn what_is_no_frame_is_refused_by_what_is_wrong() {
+async fn malformed_frames_are_refused_with_the_reason() {
     let hostile = Hostile::new().await;
     let mut unknown = header(FrameKind::Pull, 0);
     unknown.kind = 99;
@@ -179,7 +179,7 @@ async fn random_bytes_never_get_an_answer_and_never_harm() {
 }
 
 #[tokio::test]
-async fn datagrams_that_are_no_quic_are_ignored() {
+async fn non_quic_datagrams_are_ignored() {
     let hostile = Hostile::new().await;
     let socket = std::net::UdpSocket::bind(support::loopback()).expect("a free port");
     let mut random = StdRng::seed_from_u64(7);

@@ -147,7 +147,7 @@ async fn bodies_of_all_sizes_come_back_whole() {
 }
 
 #[tokio::test]
-async fn files_arrive_in_order_and_in_numbers() {
+async fn all_files_of_a_frame_arrive_in_order() {
     let (link, _node, _) = link().await;
     for count in [0, 1, 3, LOCAL_FILES_MAX] {
         let call = link.call_with_files(FrameKind::Load, count as u64, vec![], soon());
@@ -245,7 +245,7 @@ async fn calls_end_at_their_deadline_or_when_they_are_dropped() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_gone_is_told_at_once() {
+async fn a_lost_node_is_reported_at_once() {
     let error = LocalLink::connect("mneme-nobody", TICKET, soon()).await;
     let error = error.expect_err("nobody listens");
     assert!(error.is_link_lost(), "{error}");
@@ -309,7 +309,7 @@ fn read_frame(stream: &mut UnixStream) -> Option<(FrameKind, Vec<u8>)> {
 /// I-12: invalid frames are refused with the reason, and an unauthenticated peer can send only a
 /// small frame.
 #[tokio::test(flavor = "multi_thread")]
-async fn bytes_that_are_no_frames_are_refused() {
+async fn malformed_bytes_are_refused() {
     let (link, _node, name) = link().await;
     let header = |kind, bytes| FrameHeader::new(kind, 42, bytes);
     let mut newer = header(FrameKind::Pull, 0);

@@ -14,7 +14,7 @@ use crate::support::{Authority, check, echo, loopback, node_link, soon, until};
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-fn files_are_looked_at_when_due_and_reported_once() {
+fn files_are_checked_when_due_and_reported_once() {
     let authority = Authority::new();
     let current = authority.identity(Role::Node, "n1");
     let dir = authority.dir_of(Role::Node, "n1");

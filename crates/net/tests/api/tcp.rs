@@ -353,7 +353,7 @@ async fn a_call_ends_with_its_quic_link() {
 
 /// I-12, I-13: nobody gets a greeting without a certificate of the cluster or an unused ticket.
 #[tokio::test]
-async fn strangers_are_turned_away() {
+async fn unauthenticated_peers_are_refused() {
     let node = Node::start();
     let (ticket, other) = (node.ticket(), Authority::new());
     let foreign = other.identity(Role::Client, "c1").dir().to_owned();

@@ -67,7 +67,7 @@ async fn dial_as_old(authority: &Authority, role: Role, to: &Endpoint) -> (quinn
 }
 
 #[tokio::test]
-async fn an_old_client_is_answered_as_it_asks() {
+async fn an_old_client_is_answered_in_its_own_version() {
     let authority = Authority::new();
     let node = authority.node();
     let (connection, greeting) = dial_as_old(&authority, Role::Client, &node).await;
@@ -165,7 +165,10 @@ async fn an_old_server_serves_clients_and_no_node() {
     };
     let (theirs, ours) = (wire1::VERSION, WIRE_VERSION);
     assert_eq!(why, HandshakeFault::Version { theirs, ours });
-    assert_contains!(why, "upgrade the peer; to upgrade from 0.2.0, first stop all");
+    assert_contains!(
+        why,
+        "upgrade the peer; to upgrade from 0.2.0, first stop all"
+    );
 
     let body = vec![codec::encode_bytes(&about_a_table())];
     let answer = link

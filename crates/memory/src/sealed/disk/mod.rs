@@ -84,7 +84,7 @@ impl SharedDisk {
         }
     }
 
-    /// Keeps up to `bytes` of the rows that were read and checked. Those kept so far are dropped.
+    /// Caches up to `bytes` of rows that were read and verified. The current cache is dropped.
     #[doc(hidden)]
     pub fn keep_hot_rows(&self, bytes: u64) {
         self.hot_bytes.store(bytes, Ordering::Relaxed);
@@ -443,8 +443,8 @@ impl DiskRows {
         Ok(buffer)
     }
 
-    /// Has `complete` write the head and the string ids of a load's sealed file, makes it durable,
-    /// and gives both files their names. The caller syncs the directory.
+    /// Calls `complete` to write the head and the string ids of a load's sealed file, syncs it, and
+    /// gives both files their final names. The caller syncs the directory.
     pub(super) fn save(
         &self,
         complete: impl FnOnce(&File) -> io::Result<()>,

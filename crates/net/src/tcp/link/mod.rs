@@ -54,8 +54,8 @@ struct Inner {
     /// Notified and counted when a connection becomes idle.
     released: Notify,
     releases: AtomicU64,
-    /// Until when the connections are not used, because QUIC has overtaken one. Any answer clears
-    /// it.
+    /// The connections are avoided until this time, because QUIC answered a request before TCP
+    /// did. Any answer over TCP clears it.
     suspected_until_ns: AtomicU64,
     /// Whether that connection has ended without an answer, so that the path is at fault.
     has_failed: AtomicBool,
