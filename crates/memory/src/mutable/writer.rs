@@ -353,6 +353,12 @@ impl MutableWriter {
         true
     }
 
+    /// All rows in the order of their slots.
+    #[must_use]
+    pub fn iter(&self) -> Rows<'_> {
+        self.iter_from(0)
+    }
+
     /// The rows from slot number `slot` on. With [`Rows::next_slot`], a long scan can release the
     /// writer and resume later.
     #[must_use]
@@ -364,7 +370,16 @@ impl MutableWriter {
     }
 }
 
-/// Key, row and state of each row of a shard; see [`MutableWriter::iter_from`].
+impl<'a> IntoIterator for &'a MutableWriter {
+    type Item = (u64, &'a [u8], &'a [u8]);
+    type IntoIter = Rows<'a>;
+
+    fn into_iter(self) -> Rows<'a> {
+        self.iter()
+    }
+}
+
+/// Key, row and state of each row of a shard; see [`MutableWriter::iter`].
 #[derive(Debug)]
 pub struct Rows<'a> {
     writer: &'a MutableWriter,

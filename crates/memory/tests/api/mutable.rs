@@ -83,7 +83,7 @@ fn dense_is_filled_at_creation_and_refuses_rows_out_of_range() {
     writer.write(slot, &[0xAA; 12], &vec![0xBB; writer.state_bytes()]);
     assert!(!writer.delete(7));
     assert_eq!((writer.row(slot)[0], writer.state(slot)[0]), (0xAA, 0xBB));
-    assert_eq!(writer.iter_from(0).count(), 1000);
+    assert_eq!(writer.iter().count(), 1000);
     assert_eq!(writer.header().kind, LayoutKind::MutableDense);
     assert_eq!(writer.header().rows, 1000);
     assert_eq!(
@@ -218,7 +218,7 @@ fn growth_under_readers_misses_nothing() {
     });
     assert!(reads.load(Ordering::Relaxed) > 4);
     assert_eq!(writer.len(), KEYS);
-    assert_eq!(writer.iter_from(0).count() as u64, KEYS);
+    assert_eq!(writer.iter().count() as u64, KEYS);
     let planned = plan::mutable_bytes(KEYS, 32, 0, true);
     let used = writer.bytes();
     // The index may still be growing, in which case the old and the new table both take memory.
@@ -501,7 +501,7 @@ proptest! {
             result
         })?;
         let mut seen = HashMap::new();
-        for (key, row, state) in writer.iter_from(0) {
+        for (key, row, state) in &writer {
             prop_assert!(row.iter().all(|b| *b == row[0]) && state.iter().all(|b| *b == !row[0]));
             prop_assert!(seen.insert(key, row[0]).is_none(), "key {} twice", key);
         }
