@@ -128,7 +128,7 @@ impl FromStr for PoolSpec {
         let pool = pool.map_err(&refuse)?;
         if pool.device.is_none() && pool.limit_bytes < EXTENT_BYTES {
             return Err(refuse(format!(
-                "a pool has at least {EXTENT_BYTES} bytes, not {}",
+                "a pool needs at least {EXTENT_BYTES} bytes, not {}",
                 pool.limit_bytes
             )));
         }
@@ -143,7 +143,7 @@ fn parse_dram(text: &str) -> Result<PoolSpec, String> {
         match part.split_once('=') {
             Some(("huge", "2M")) => pool.huge = true,
             Some(("huge", page)) => {
-                return Err(format!("huge pages of '{page}': only 2M exist"));
+                return Err(format!("huge pages of '{page}': only 2M is supported"));
             }
             Some(("numa", node)) => pool.numa = Some(parse_node(node)?),
             _ => return Err(format!("option '{part}' is unknown")),
@@ -208,7 +208,7 @@ fn parse_dax(text: &str) -> Result<PoolSpec, String> {
             Some(("erase", id)) => {
                 let id = id
                     .parse()
-                    .map_err(|_| "erase= takes what the node's refusal names")?;
+                    .map_err(|_| "erase= takes 'foreign' or a pool id from the node's error")?;
                 device.erase = Some(Erase::Pool(PoolId(id)));
             }
             _ => return Err(format!("option '{part}' is unknown")),
@@ -266,10 +266,12 @@ impl fmt::Display for Erase {
     }
 }
 
+/// The units of sizes with their powers of two, the largest first.
+const UNITS: [(u32, &str); 4] = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+
 /// Formats a size in the largest exact unit, in a form that [`parse_size`] accepts.
 pub(crate) fn size_words(bytes: u64) -> String {
-    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
-    let exact = units
+    let exact = UNITS
         .into_iter()
         .find(|(bits, _)| bytes.trailing_zeros() >= *bits);
     let (bits, word) = exact.unwrap_or((0, ""));
@@ -283,20 +285,15 @@ pub(crate) fn size_words(bytes: u64) -> String {
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
-    let scale: u64 = match unit {
-        "" | "B" => 1,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        "TiB" => 1 << 40,
-        _ if unit.starts_with(['.', ',', '-']) => {
+    let scale: u64 = match UNITS.into_iter().find(|(_, word)| *word == unit) {
+        Some((bits, _)) => 1 << bits,
+        None if matches!(unit, "" | "B") => 1,
+        None if unit.starts_with(['.', ',', '-']) => {
             return Err(format!(
                 "size '{text}': give a whole number with a unit, such as 1536MiB"
             ));
         }
-        _ => {
-            return Err(format!("size '{text}': units are B, KiB, MiB, GiB and TiB"));
-        }
+        None => return Err(format!("size '{text}': units are B, KiB, MiB, GiB and TiB")),
     };
     number
         .parse::<u64>()
@@ -343,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_by_name() {
+    fn invalid_specs_are_refused_with_the_reason() {
         for (text, part) in [
             ("8GiB", "kind and a colon"),
             ("file:/dev/shm/x", "',size=' must follow"),
@@ -356,7 +353,10 @@ mod tests {
             ("dax:/dev/dax0.0,size=0", "size is 0"),
             ("dax:/dev/dax0.0,coherence=multi-host", "add trust=shared"),
             ("dax:/dev/dax0.0,coherence=yes", "none of host, multi-host"),
-            ("dax:/dev/dax0.0,erase=yes", "refusal names"),
+            (
+                "dax:/dev/dax0.0,erase=yes",
+                "a pool id from the node's error",
+            ),
             ("dax:/dev/dax0.0,trust=all", "'trust=all' is unknown"),
             ("numa:2", "',size=' must follow"),
             ("numa:-1,size=1GiB", "not a number"),

@@ -39,7 +39,7 @@ pub(crate) async fn greet(
     let peer = peer_of(&connection).ok_or("its certificate names no principal")?;
     if !guard.still_accepts(&peer) {
         connection.close(CODE_STALE_SESSION, b"");
-        return Err("it resumed the session of a certificate that is over".into());
+        return Err("it resumed the session of an expired or revoked certificate".into());
     }
     let version = agreed(&connection).ok_or("it speaks no version of this protocol")?;
     let welcome = may_speak(peer.principal.role, version);
@@ -53,7 +53,7 @@ pub(crate) async fn greet(
         let peer = &peer.principal;
         let addr = connection.remote_address();
         let remedy = "stop all nodes and members, and upgrade them together";
-        tracing::warn!(%peer, %addr, "it runs release 0.2.0 or older: {remedy}");
+        tracing::warn!(%peer, %addr, "a peer runs release 0.2.0 or older: {remedy}");
         // The peer closes the link once it has read the greeting.
         connection.closed().await;
         return Err(format!("it speaks version {version}"));
@@ -90,22 +90,17 @@ pub(crate) async fn read_greeting(
     let mut stream = stream.map_err(GreetingFault::Lost)?;
     let mut bytes = [0; GREETING_BYTES];
     match stream.read_exact(&mut bytes).await {
-        Ok(()) => {}
+        Ok(()) if bytes[..4] == FRAME_MAGIC => {}
         Err(ReadExactError::ReadError(quinn::ReadError::ConnectionLost(error))) => {
             return Err(GreetingFault::Lost(error));
         }
-        Err(_) => return Err(GreetingFault::Fault(HandshakeFault::NoCommonProtocol)),
+        _ => return Err(GreetingFault::Fault(HandshakeFault::NoCommonProtocol)),
     }
     let theirs = u16::from_le_bytes([bytes[4], bytes[5]]);
-    if bytes[..4] != FRAME_MAGIC {
-        return Err(GreetingFault::Fault(HandshakeFault::NoCommonProtocol));
-    }
     if agreed(connection) != Some(theirs) || !may_speak(role, theirs) {
         let ours = WIRE_VERSION;
-        return Err(GreetingFault::Fault(HandshakeFault::Version {
-            theirs,
-            ours,
-        }));
+        let fault = HandshakeFault::Version { theirs, ours };
+        return Err(GreetingFault::Fault(fault));
     }
     Ok(theirs)
 }

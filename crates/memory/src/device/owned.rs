@@ -5,10 +5,10 @@
 //! superblock excludes other hosts.
 
 use std::fs::{File, TryLockError};
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use mneme_host::random;
 use mneme_host::sync::lock;
 use mneme_proto::ids::PoolId;
 use mneme_proto::map::Coherence;
@@ -68,7 +68,7 @@ impl Device {
             TryLockError::WouldBlock => {
                 "another node uses the device, or it is given twice: each pool needs its own".into()
             }
-            TryLockError::Error(error) => format!("cannot lock it: {error}"),
+            TryLockError::Error(error) => format!("cannot lock the device: {error}"),
         })?;
         Ok(Self {
             file,
@@ -96,28 +96,25 @@ impl Device {
     pub(crate) fn claim(&self, owner: &Owner) -> Result<Arc<OwnedDevice>, String> {
         let file = &self.file.file;
         let geometry = self.geometry;
-        let refused = |error: io::Error| format!("cannot map it: {error}");
+        let refused = |error: io::Error| format!("cannot map the device: {error}");
         // An earlier pool may have used the whole device, and so more entries than this one.
         let whole = Geometry {
             extents: u32::try_from(self.file.bytes / EXTENT_BYTES).unwrap_or(u32::MAX),
         };
         if self.file.dax.is_none() {
             // Allocate now: a page fault on a full file system would kill the process.
-            rustix::fs::fallocate(
-                file,
-                FallocateFlags::KEEP_SIZE,
-                0,
-                bytes_of(geometry.extents),
-            )
-            .map_err(|e| {
-                format!("cannot reserve it on its file system: {e}; free some room, or use another")
+            let bytes = bytes_of(geometry.extents);
+            rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes).map_err(|e| {
+                format!(
+                    "cannot allocate the file: {e}; free some space, or use another file system"
+                )
             })?;
         }
         let mapped = MappedDirectory::new(file, 0..bytes_of(whole.data().start), Access::Write);
         let mut directory = mapped.map_err(refused)?;
         let contents = Contents::read_to_claim(&directory);
         let own = self.own_pool(&contents, owner)?;
-        let claim = random().to_le_bytes();
+        let claim = random::<[u8; 8]>();
         directory.write(CLAIM_OFFSET, &claim);
         let id = own.unwrap_or_else(|| {
             let earlier = match contents {
@@ -135,6 +132,7 @@ impl Device {
             pool
         });
         let (table, damaged) = ExtentTable::recover(directory, geometry);
+        let describe = |(entry, why)| format!("entry {entry}: {why}");
         let kept = table
             .sealed()
             .map(|(entry, header)| (entry, header.clone()));
@@ -145,10 +143,7 @@ impl Device {
             claim,
             kept: Mutex::new(kept.collect()),
             table: Mutex::new(table),
-            damaged: damaged
-                .iter()
-                .map(|(entry, why)| format!("entry {entry}: {why}"))
-                .collect(),
+            damaged: damaged.into_iter().map(describe).collect(),
         }))
     }
 
@@ -165,30 +160,28 @@ impl Device {
         let why = match contents {
             _ if self.erase == Some(word) => return Ok(None),
             Contents::Nothing | Contents::Foreign => {
-                "data that is no pool: give another device, or".into()
+                "data that is not a mneme pool: give another device, or".into()
             }
             Contents::Unreadable(_, why) => format!("a pool, but {why}: {stop}"),
-            Contents::Pool(Superblock {
-                pool,
-                geometry,
-                owner: found,
-            }) => {
-                let name = &found.name;
-                let cluster = found.cluster;
+            Contents::Pool(found) => {
+                let name = &found.owner.name;
+                let cluster = found.owner.cluster;
                 if cluster != owner.cluster {
                     let id = cluster.0;
                     format!("the pool of node '{name}' of another cluster ({id:016x}): {stop}")
-                } else if found.directory != owner.directory {
+                } else if found.owner.directory != owner.directory {
                     format!("the pool of node '{name}', which has another data directory: {stop}")
-                } else if *geometry != self.geometry {
-                    let size = size_words(bytes_of(geometry.extents));
+                } else if found.geometry != self.geometry {
+                    let size = size_words(bytes_of(found.geometry.extents));
                     format!("a pool of another size: give size={size}, or")
                 } else {
-                    return Ok(Some(*pool));
+                    return Ok(Some(found.pool));
                 }
             }
         };
-        Err(format!("it holds {why} add ,erase={word} to destroy it"))
+        Err(format!(
+            "the device holds {why} add ,erase={word} to destroy it"
+        ))
     }
 }
 
@@ -240,11 +233,6 @@ impl OwnedDevice {
     }
 }
 
-/// Returns a random number. The standard library seeds its hashers from the operating system.
-fn random() -> u64 {
-    RandomState::new().hash_one(())
-}
-
 fn geometry(bytes: u64, device_bytes: u64) -> Result<Geometry, String> {
     if bytes < DEVICE_BYTES_MIN {
         return Err(format!(
@@ -253,19 +241,19 @@ fn geometry(bytes: u64, device_bytes: u64) -> Result<Geometry, String> {
     }
     if bytes > device_bytes {
         return Err(format!(
-            "{bytes} bytes are asked, the device has {device_bytes}"
+            "{bytes} bytes requested, but the device has {device_bytes}"
         ));
     }
     let below = bytes - bytes % EXTENT_BYTES;
     let above = bytes.next_multiple_of(EXTENT_BYTES);
     if below != above {
         return Err(format!(
-            "{bytes} bytes are no multiple of 2 MiB: it needs {above} ({}), or give size={}",
+            "{bytes} bytes is not a multiple of 2 MiB: it needs {above} ({}), or give size={}",
             size_words(above),
             size_words(below)
         ));
     }
     let extents = u32::try_from(bytes / EXTENT_BYTES);
-    let extents = extents.map_err(|_| "a pool has less than 8192 TiB: give size=SIZE")?;
+    let extents = extents.map_err(|_| "a pool must be smaller than 8192 TiB: give size=SIZE")?;
     Ok(Geometry { extents })
 }

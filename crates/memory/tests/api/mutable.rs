@@ -80,10 +80,7 @@ fn dense_is_filled_at_creation_and_refuses_rows_out_of_range() {
         assert_eq!(writer.locate(row), None);
     }
     let slot = writer.locate(7).unwrap();
-    writer.update(slot, |row, state| {
-        row[0] = 0xAA;
-        state[0] = 0xBB;
-    });
+    writer.write(slot, &[0xAA; 12], &vec![0xBB; writer.state_bytes()]);
     assert!(!writer.delete(7));
     assert_eq!((writer.row(slot)[0], writer.state(slot)[0]), (0xAA, 0xBB));
     assert_eq!(writer.iter().count(), 1000);
@@ -318,7 +315,7 @@ fn rows_are_never_torn() {
 /// I-5, I-6: rows are never torn while their pages are collapsed during reads and writes. A dropped
 /// shard has no memory, even if somebody still holds `SmallPages` of it.
 #[test]
-fn pages_are_gathered_beside_reads_and_pushes() {
+fn small_pages_are_collapsed_during_reads_and_pushes() {
     const KEYS: u64 = 60_000;
     let pool = pool(64 << 20);
     let (mut writer, reader) = mutable::create(&pool, &spec(MutableKind::Hashed, 256, 8)).unwrap();
@@ -453,10 +450,8 @@ fn apply(
         Step::Write(key, value) => {
             prop_assert_eq!(writer.locate(key).is_some(), model.contains_key(&key));
             if let Some(slot) = writer.locate(key) {
-                writer.update(slot, |row, state| {
-                    row.fill(value);
-                    state.fill(!value);
-                });
+                let state = vec![!value; writer.state_bytes()];
+                writer.write(slot, &vec![value; writer.row_bytes()], &state);
                 model.insert(key, value);
             }
         }

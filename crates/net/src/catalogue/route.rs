@@ -10,7 +10,7 @@ use crate::limits::{
 use crate::retry::{exponential, jittered};
 
 /// The known members and the last reported leader.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Route {
     /// The configured addresses. They are always candidates, whatever the member list says.
     seeds: Vec<HostPort>,
@@ -32,13 +32,7 @@ impl Route {
     pub(super) fn new(seeds: Vec<HostPort>) -> Self {
         Self {
             seeds,
-            members: Vec::new(),
-            leader: None,
-            next: 0,
-            leaderless: None,
-            last_retry: None,
-            overloads: None,
-            missed: None,
+            ..Self::default()
         }
     }
 
@@ -189,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn an_election_is_waited_for_and_no_longer() {
+    fn a_leaderless_member_is_given_the_time_of_one_election() {
         let start = Instant::now();
         let mut route = Route::new(vec![at(1)]);
         assert!(!route.told(None, start));
@@ -201,7 +195,7 @@ mod tests {
 
     /// A thousand callers together retry no faster than one.
     #[test]
-    fn retries_keep_a_distance() {
+    fn retries_keep_a_minimum_gap() {
         let start = Instant::now();
         let mut route = Route::new(vec![at(1)]);
         let pause = Duration::from_millis(1);

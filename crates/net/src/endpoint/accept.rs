@@ -39,10 +39,6 @@ use crate::socket::{Driver, with_driver};
 use crate::steering::{Steering, redirect};
 use crate::tls;
 
-fn has_hint(incoming: &Incoming) -> bool {
-    incoming.orig_dst_cid().ends_with(SERVER_HINT)
-}
-
 /// Dialers that wait for their handshakes.
 struct Queue {
     handshakes: FairSemaphore,
@@ -145,7 +141,7 @@ impl Serving {
             let addr = incoming.remote_address();
             let is_full = |links: &FairSemaphore| !links.has_capacity(&[Party::at(addr.ip())]);
             if self.links.as_ref().is_some_and(is_full) {
-                self.failed(addr, "its host has as many links as it may");
+                self.failed(addr, "its host has reached the limit of links");
                 incoming.refuse();
                 continue;
             }
@@ -166,14 +162,11 @@ impl Serving {
 
     /// A dialer's queue, and the runtime for its handshake.
     fn queue_of(&self, incoming: &Incoming) -> (&Queue, &Handle) {
-        if has_hint(incoming) {
-            (&self.servers, &self.runtime)
-        } else {
-            (
-                &self.clients,
-                self.client_runtime.get().unwrap_or(&self.runtime),
-            )
+        if incoming.orig_dst_cid().ends_with(SERVER_HINT) {
+            return (&self.servers, &self.runtime);
         }
+        let runtime = self.client_runtime.get().unwrap_or(&self.runtime);
+        (&self.clients, runtime)
     }
 
     /// Waits for a handshake permit and runs the handshake. Permits are shared fairly among hosts:
@@ -191,7 +184,7 @@ impl Serving {
         };
         let Ok(Some(_permit)) = timeout(HANDSHAKE_WAIT, turn).await else {
             incoming.refuse();
-            return self.failed(addr, "too many handshakes wait");
+            return self.failed(addr, "too many handshakes are waiting");
         };
         mneme_host::reached("a handshake");
         match self.handshake(incoming, runtime).await {
@@ -234,14 +227,10 @@ impl Serving {
             self.guard.watch(link);
         }
         let is_server = matches!(&greeted, Ok(Ok(link)) if link.peer().role.may_serve());
-        let home = self
-            .client_runtime
-            .get()
-            .filter(|_| !is_server)
-            .unwrap_or(&home);
+        let for_clients = self.client_runtime.get().filter(|_| !is_server);
         // The driver must also run after a failure, to send the close to the dialer.
-        home.spawn(driver);
-        greeted.map_err(|_| "it took too long")?
+        for_clients.unwrap_or(&home).spawn(driver);
+        greeted.map_err(|_| "the handshake timed out")?
     }
 
     fn failed(&self, addr: SocketAddr, why: &str) {

@@ -353,7 +353,7 @@ async fn a_call_ends_with_its_quic_link() {
 
 /// I-12, I-13: nobody gets a greeting without a certificate of the cluster or an unused ticket.
 #[tokio::test]
-async fn strangers_are_turned_away() {
+async fn unauthenticated_peers_are_refused() {
     let node = Node::start();
     let (ticket, other) = (node.ticket(), Authority::new());
     let foreign = other.identity(Role::Client, "c1").dir().to_owned();
@@ -395,7 +395,7 @@ async fn bad_frames_end_their_connection() {
         (changed(4, 99), Some("version")),
         (changed(6, 99), Some("unknown frame kind")),
         (changed(19, 0xff), Some("over the limit")),
-        (good.repeat(2), Some("more bytes follow")),
+        (good.repeat(2), Some("more bytes arrived")),
         (changed(6, FrameKind::Push as u8), None),
         (changed(8, 1), None),
         (changed(16, 1), None),
