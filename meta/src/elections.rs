@@ -116,7 +116,7 @@ impl Elections {
     }
 
     /// Answers the pre-vote of a member whose log ends at `candidate`.
-    pub async fn answer_pre_vote(&self, candidate: LogEnd) -> Reply {
+    pub async fn advise(&self, candidate: LogEnd) -> Reply {
         // Use the metrics instead of asking Raft's core, which may be waiting for the disk.
         if self.leads() {
             return if self.gives_way() {
@@ -141,6 +141,11 @@ impl Elections {
     /// Whether this member has heard no leader for longer than an election takes.
     pub fn hears_nobody(&self) -> bool {
         self.alone.load(Ordering::Relaxed) && !self.leads()
+    }
+
+    /// Whether this member's disk has room for entries.
+    pub fn has_room(&self) -> bool {
+        self.log.has_room().is_ok()
     }
 
     /// Whether this member's disk has recently become full, so that it lets another member lead.

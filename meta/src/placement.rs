@@ -39,8 +39,19 @@ pub struct Target<'a> {
 
 /// Chooses `copies` nodes for each shard of a new table, the primary first. The result is empty if
 /// there are too few `targets`. If `spec` sets a number of shards, that number is kept and spread
-/// over as many nodes as possible, but at most `nodes_max` for each copy.
-fn place(
+/// over as many nodes as possible.
+#[must_use]
+pub fn place(
+    spec: &TableSpec,
+    copies: u32,
+    expected_rows: Option<u64>,
+    targets: &[Target<'_>],
+) -> Vec<Vec<NodeId>> {
+    place_within(spec, copies, expected_rows, targets, None)
+}
+
+/// As [`place`], but spreads a given number of shards over at most `nodes_max` nodes for each copy.
+fn place_within(
     spec: &TableSpec,
     copies: u32,
     expected_rows: Option<u64>,
@@ -95,7 +106,7 @@ pub fn place_with(
     let most = targets.len() / copies;
     if nodes == 0 || most == 0 {
         let nodes_max = Some(options.nodes_max).filter(|most| *most > 0);
-        let sets = place(spec, options.copies(), expected_rows, targets, nodes_max);
+        let sets = place_within(spec, options.copies(), expected_rows, targets, nodes_max);
         return Ok(sets);
     }
     let refuse = |why| Err(SchemaError::new(TableOptions::NODES, why));
@@ -356,7 +367,7 @@ mod tests {
 
     /// The nodes of a table with one copy.
     fn place(spec: &TableSpec, rows: Option<u64>, targets: &[Target<'_>]) -> Vec<NodeId> {
-        super::place(spec, 1, rows, targets, None).concat()
+        super::place(spec, 1, rows, targets).concat()
     }
 
     /// Shards by node.
@@ -454,7 +465,7 @@ mod tests {
         hashed.shards = 64;
         let cluster = targets(&[1000, 1001, 1002, 1003]);
         for copies in [2, 3, 4] {
-            let sets = super::place(&hashed, copies, None, &cluster, None);
+            let sets = super::place(&hashed, copies, None, &cluster);
             assert!(sets.iter().all(|set| counts(set).len() == copies as usize));
             let primaries: Vec<_> = sets.iter().map(|set| set[0]).collect();
             assert!(counts(&primaries).iter().all(|(_, count)| *count == 16));
@@ -464,9 +475,9 @@ mod tests {
             let led = sets.iter().filter(|set| set[0] == NodeId(0));
             assert_eq!(counts(&led.flatten().copied().collect::<Vec<_>>()).len(), 4);
         }
-        assert!(super::place(&hashed, 5, None, &cluster, None).is_empty());
+        assert!(super::place(&hashed, 5, None, &cluster).is_empty());
         // A nearly full node is used if there would otherwise be too few nodes.
-        assert!(!super::place(&hashed, 2, None, &targets(&[1, 300]), None).is_empty());
+        assert!(!super::place(&hashed, 2, None, &targets(&[1, 300])).is_empty());
     }
 
     #[test]
@@ -474,7 +485,7 @@ mod tests {
         let mut cluster = targets(&[1 << 40; 5]);
         cluster[4].domain = "other";
         for rows in [None, Some(10)] {
-            let sets = super::place(&spec(TableKind::Hashed), 2, rows, &cluster, None);
+            let sets = super::place(&spec(TableKind::Hashed), 2, rows, &cluster);
             assert!(!sets.is_empty() && sets.iter().all(|set| set.contains(&NodeId(4))));
         }
     }

@@ -16,7 +16,7 @@ use crate::text::joined;
 
 /// A prune of a bundle, with the options of `mneme bundle prune`. It drops the versions that are
 /// older than `live`, have no label, and are not in use.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 #[must_use]
 pub struct Prune {
     bundle: String,
@@ -55,7 +55,10 @@ impl Prune {
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             bundle: name.into(),
-            ..Self::default()
+            idle: None,
+            keep: 0,
+            dry_run: false,
+            with_mutable: Vec::new(),
         }
     }
 

@@ -39,7 +39,7 @@ use table::{TableErasure, served_rows};
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 #[must_use]
 pub struct Erase {
     tables: Vec<String>,
@@ -56,7 +56,11 @@ impl Erase {
     pub fn new(tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             tables: tables.into_iter().map(Into::into).collect(),
-            ..Self::default()
+            keys: RowKeys::default(),
+            hash_ids: false,
+            dry_run: false,
+            release_mutable: false,
+            deadline: None,
         }
     }
 

@@ -34,7 +34,7 @@ use crate::{Definition, ExportError, Progress};
 use partial::ShardRows;
 
 /// An export to a `.safetensors`, `.npy`, `.npz` or `.parquet` file, with its options.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 #[must_use]
 pub struct Export {
     file: PathBuf,
@@ -47,7 +47,7 @@ pub struct Export {
 }
 
 /// What was exported.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Exported {
     /// The table's name.
@@ -85,7 +85,11 @@ impl Exported {
             rows,
             bytes: rows * record_bytes(spec, with_state) as u64,
             files,
-            ..Self::default()
+            state_left_out: false,
+            missing_shards: Vec::new(),
+            lost_rows: None,
+            not_found: None,
+            not_kept: Vec::new(),
         }
     }
 
@@ -129,7 +133,12 @@ impl Export {
     pub fn new(file: impl Into<PathBuf>) -> Self {
         Self {
             file: file.into(),
-            ..Self::default()
+            state: false,
+            partial: false,
+            raw: false,
+            cast: None,
+            min_count: 0,
+            deadline: None,
         }
     }
 

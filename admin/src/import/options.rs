@@ -14,7 +14,7 @@ use crate::setters::setters;
 use crate::version::{VersionOptions, version_setters};
 
 /// An import of a file or folder into a table. Its options are those of `mneme import`.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 #[must_use]
 pub struct Import {
     pub(crate) name: String,
@@ -51,7 +51,28 @@ impl Import {
         Self {
             name: name.into(),
             file: file.into(),
-            ..Self::default()
+            tensor: None,
+            keys: None,
+            no_keys: false,
+            dtype: None,
+            key_type: None,
+            state: false,
+            create: false,
+            seal: false,
+            tier: None,
+            replicas: None,
+            min_replicas: None,
+            nodes: None,
+            on_duplicate: OnDuplicate::Refuse,
+            values: Vec::new(),
+            skip_bad_rows: false,
+            replace: false,
+            dry_run: false,
+            delta: false,
+            redis: RedisOptions::default(),
+            merge: false,
+            delete_keys: RowKeys::default(),
+            version: VersionOptions::default(),
         }
     }
 

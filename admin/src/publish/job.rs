@@ -48,7 +48,7 @@ fn check_open(staging: &Staging<'_>) -> Result<(), AdminError> {
 }
 
 /// The options of a [`VersionJob`].
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[must_use]
 pub struct JobOptions {
     name: String,
@@ -191,7 +191,14 @@ impl JobOptions {
         Self {
             name: name.into(),
             through: through.into(),
-            ..Self::default()
+            create: None,
+            key_type: None,
+            dense: false,
+            replicas: None,
+            tier: None,
+            merge: false,
+            definition: None,
+            version: VersionOptions::default(),
         }
     }
 

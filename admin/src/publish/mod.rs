@@ -40,7 +40,7 @@ use crate::{AdminError, Meaning, Progress, Published};
 
 /// A new version of a table, made from another table. Its options are those of
 /// `mneme table publish --from`.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 #[must_use]
 pub struct Publish {
     name: String,
@@ -160,7 +160,10 @@ impl Publish {
         Self {
             name: name.into(),
             source: source.into(),
-            ..Self::default()
+            through: None,
+            tier: None,
+            nodes: None,
+            version: VersionOptions::default(),
         }
     }
 

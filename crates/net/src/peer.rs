@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use mneme_host::{clock, random};
+use tokio::time::timeout_at;
 
 use crate::addr::HostPort;
 use crate::background::{Background, SingleFlight};
@@ -240,12 +241,15 @@ impl PeerLink {
         let patience = TCP_CONNECTION_WAIT.min(left() / 2);
         while !left().is_zero() {
             let idle = self.ready_tcp();
-            if idle.is_some() {
+            if idle.is_some()
+                || !self
+                    .0
+                    .pool
+                    .load_full()?
+                    .wait_for_idle(patience.min(left()))
+                    .await
+            {
                 return idle;
-            }
-            let pool = self.0.pool.load_full()?;
-            if !pool.wait_for_idle(patience.min(left())).await {
-                break;
             }
         }
         None
@@ -270,8 +274,11 @@ impl PeerLink {
     #[doc(hidden)]
     #[must_use]
     pub fn is_tcp_suspected(&self) -> bool {
-        let pool = self.0.pool.load();
-        pool.as_ref().is_some_and(|pool| pool.is_suspected())
+        self.0
+            .pool
+            .load()
+            .as_ref()
+            .is_some_and(|pool| pool.is_suspected())
     }
 
     /// When the answer to an abandoned call over TCP last came, by `clock::boot_ns`; else 0.
@@ -291,6 +298,18 @@ impl PeerLink {
         let open = || self.clone().fill_pool();
         let opened = self.0.tcp.opening.join(&background, deadline, open).await;
         opened.unwrap_or(Err(NoLink::Deadline("a TCP connection")))
+    }
+
+    /// Opens and returns a TCP connection. Returns `None` if TCP is suspended or none opens by
+    /// `deadline`. A connection that opens late joins the pool.
+    pub async fn new_tcp(&self, deadline: Instant) -> Option<TcpConnection> {
+        let open = || self.untracked().spawn(self.clone().open_tcp());
+        let opening = self.0.tcp.may_open().then(open)?;
+        timeout_at(deadline.into(), opening)
+            .await
+            .ok()?
+            .ok()?
+            .ok()?
     }
 
     /// Describes the limit that has recently kept a TCP connection from being opened, if any.
@@ -317,8 +336,12 @@ impl PeerLink {
         self.0.endpoint.background().beside()
     }
 
-    /// Adds a TCP connection to the QUIC link's pool, unless it is at a connection limit.
     async fn fill_pool(self) -> Result<(), NoLink> {
+        self.open_tcp().await.map(drop)
+    }
+
+    /// Opens another TCP connection beside the QUIC link. Returns `None` at a connection limit.
+    async fn open_tcp(self) -> Result<Option<TcpConnection>, NoLink> {
         let quic = self.get(clock::now() + self.0.timeout).await?;
         let tcp = &self.0.tcp;
         let pool = self.0.pool_beside(&quic);
@@ -326,13 +349,12 @@ impl PeerLink {
             // Reaching a connection limit is not a path failure, so open connections stay in use.
             Ok(None) => {
                 let limit = pool.limit_reached().filter(|_| !tcp.has_opened());
-                return limit.map_or(Ok(()), |why| Err(NoLink::NoTcp(why)));
+                return limit.map_or(Ok(None), |why| Err(NoLink::NoTcp(why)));
             }
-            // Dropping the connection puts it into the pool.
-            Ok(Some(_connection)) => {
+            Ok(connection) => {
                 tcp.breaker.resume(clock::boot_ns());
                 tcp.has_opened.store(true, Ordering::Relaxed);
-                return Ok(());
+                return Ok(connection);
             }
             Err(NetError::Closed { .. }) => return Err(NoLink::Closed),
             Err(NetError::Deadline { .. }) => {

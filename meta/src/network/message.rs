@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::{DiskId, MemberId, MemberNode, TypeConfig};
 
+#[doc(hidden)]
+pub use self::Message as Letter;
+
 /// A message from one member to another.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Message {

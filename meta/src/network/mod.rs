@@ -32,6 +32,9 @@ use crate::network::message::{Content, Piece, Reply};
 use crate::network::transport::{Transport, TransportError};
 use crate::raft::{MemberId, MemberNode, TypeConfig};
 
+#[doc(hidden)]
+pub use self::{message as letter, transport as post};
+
 /// The future of an encoded reply, or of a one-line reason why there is none.
 pub type Sent = Pin<Box<dyn Future<Output = Result<Vec<u8>, String>> + Send>>;
 
@@ -68,6 +71,10 @@ impl CertEnds {
 type RpcError = RPCError<MemberId, MemberNode, RaftError<MemberId>>;
 type SnapshotError = StreamingError<TypeConfig, Fatal<MemberId>>;
 
+/// Makes a [`Peer`] for each other member.
+#[derive(Debug, Clone)]
+pub struct Peers(pub Transport);
+
 /// Another member, as Raft talks to it.
 #[derive(Debug, Clone)]
 pub struct Peer {
@@ -76,12 +83,12 @@ pub struct Peer {
     node: MemberNode,
 }
 
-impl RaftNetworkFactory<TypeConfig> for Transport {
+impl RaftNetworkFactory<TypeConfig> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, member: MemberId, node: &MemberNode) -> Peer {
         Peer {
-            transport: self.clone(),
+            transport: self.0.clone(),
             member,
             node: node.clone(),
         }

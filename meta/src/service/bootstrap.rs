@@ -92,6 +92,11 @@ impl Member {
         }
     }
 
+    #[doc(hidden)]
+    pub async fn settle(&self) -> Result<(), String> {
+        self.until_ready().await
+    }
+
     /// If the cluster has no id yet, writes one with the newest cluster version. A crash after
     /// founding can leave it without. Returns whether a quorum confirmed this member as leader.
     async fn name_cluster(&self) -> Result<bool, String> {

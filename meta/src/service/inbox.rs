@@ -59,12 +59,12 @@ impl Member {
                 Ok(response) => Reply::Appended(response),
                 Err(error) => Reply::Stopped(error.to_string()),
             },
-            Content::Election(log) => self.elections.answer_pre_vote(log).await,
+            Content::Election(log) => self.elections.advise(log).await,
             Content::Vote(rpc) => match self.raft.vote(rpc).await {
                 Ok(response) => Reply::Voted(response),
                 Err(error) => Reply::Stopped(error.to_string()),
             },
-            Content::Snapshot(_) if self.store.has_room().is_err() => {
+            Content::Snapshot(_) if !self.elections.has_room() => {
                 Reply::Stopped("its disk is full".into())
             }
             Content::Snapshot(piece) => self.take_piece(piece).await,

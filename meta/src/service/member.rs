@@ -19,8 +19,8 @@ use crate::log_store::LogStore;
 use crate::log_store::database::CatalogueStore;
 use crate::log_store::format;
 use crate::metrics::Metrics;
-use crate::network::Wire;
 use crate::network::transport::Transport;
+use crate::network::{Peers, Wire};
 use crate::raft::{DiskId, MemberId, MemberNode, Raft};
 use crate::service::clock::Clock;
 use crate::service::controller::control;
@@ -127,7 +127,7 @@ impl Member {
         let transport = Transport::new(setup.id, node, wire);
         let machine = StateMachine::open(setup.store.clone()).map_err(|e| e.to_string())?;
         let view = machine.view();
-        let peers = transport.clone();
+        let peers = Peers(transport.clone());
         let log = LogStore::open(setup.store.clone(), machine.installs());
         let log = log.map_err(|e| e.to_string())?;
         log.resign(setup.id).map_err(|e| e.to_string())?;

@@ -25,7 +25,7 @@ use crate::state::State;
 use crate::state::backup::{self, Restoration};
 use crate::state::command::{Command, Outcome};
 use crate::state::maintenance::Upkeep;
-use crate::state::rebuild::{plan, refused};
+use crate::state::rebuild::{plan_from, refused};
 use crate::state::record::TableRecord;
 
 /// The records received from one node so far.
@@ -160,7 +160,7 @@ fn plan_rebuild(
     if let Some(backup) = &mut backup {
         drop_former_admins(backup, records);
     }
-    let (rebuilt, plan) = plan(records, backup.as_ref())?;
+    let (rebuilt, plan) = plan_from(records, backup.as_ref())?;
     let has_history = !lineage.leaders.is_empty();
     if upkeep.version == CLUSTER_VERSION_FIRST && !has_history && backup.is_none() {
         return Ok((Command::Rebuild(rebuilt), plan));

@@ -112,17 +112,24 @@ impl State {
     }
 }
 
+/// Builds the new state and the plan from `records`, which has one entry per node that answered.
+///
+/// # Errors
+/// [`Refusal::Schema`]: `records` is empty, or the nodes belong to different clusters.
+pub fn plan(records: &[NodeRecords]) -> Result<(Rebuilt, RebuildPlan), Refusal> {
+    plan_from(records, None)
+}
+
 /// Why a rebuild is refused.
 pub(crate) fn refused(why: String) -> Refusal {
     Refusal::schema("catalogue rebuild", why)
 }
 
-/// Builds the new state and the plan from `records`, which has one entry per node that answered.
-/// It leaves out the tables that `backup` knows to be dropped.
+/// Like [`plan`], without the tables that `backup` knows to be dropped.
 ///
 /// # Errors
 /// [`Refusal::Schema`]: `records` is empty, or the nodes and the backup are not of one cluster.
-pub fn plan(
+pub fn plan_from(
     records: &[NodeRecords],
     backup: Option<&CatalogueBackup>,
 ) -> Result<(Rebuilt, RebuildPlan), Refusal> {

@@ -397,7 +397,7 @@ fn a_rebuild_keeps_the_newest_set_and_its_furthest_copy_leads() {
     let mut records = vec![stale, set.records(1, 7), set.records(2, 8)];
     let table = set.table;
     let mut rebuild = |records: &[NodeRecords]| {
-        let (rebuilt, plan) = plan(records, None).unwrap();
+        let (rebuilt, plan) = plan(records).unwrap();
         assert_eq!(plan.tables[0].fate, Fate::Whole);
         set.cluster = Cluster::new();
         set.apply(Command::Rebuild(rebuilt));

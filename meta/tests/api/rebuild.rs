@@ -75,7 +75,7 @@ fn rebuild(records: &[NodeRecords]) -> (Cluster, RebuildPlan) {
     let mut state = State::default();
     let cluster = ClusterId(5);
     state.apply(Command::Found { cluster });
-    let (rebuilt, plan) = plan(records, None).unwrap();
+    let (rebuilt, plan) = plan(records).unwrap();
     let outcome = state.apply(Command::Rebuild(rebuilt));
     assert_matches!(outcome, Outcome::Done { .. });
     (Cluster { state }, plan)
@@ -254,16 +254,16 @@ fn the_newest_record_of_a_table_counts() {
 fn only_a_new_catalogue_is_rebuilt_and_of_one_cluster() {
     let mut lost = Lost::new();
     let records = [lost.records(0, true), lost.records(1, true)];
-    let (rebuilt, _) = plan(&records, None).unwrap();
+    let (rebuilt, _) = plan(&records).unwrap();
     let before = lost.cluster.state.clone();
     refusal_of(lost.cluster.state.apply(Command::Rebuild(rebuilt)));
     assert_eq!(lost.cluster.state, before);
 
     let [mine, mut other] = records;
     other.cluster = ClusterId(6);
-    let refused = plan(&[mine, other], None).unwrap_err().to_string();
+    let refused = plan(&[mine, other]).unwrap_err().to_string();
     assert_contains!(refused, "'n1' and 'n2'");
-    let nobody = plan(&[], None).unwrap_err().to_string();
+    let nobody = plan(&[]).unwrap_err().to_string();
     assert_contains!(nobody, "no node remembers");
 }
 

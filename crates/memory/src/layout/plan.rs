@@ -120,7 +120,13 @@ pub const fn mutable_bytes_on(
     slab.next_multiple_of(page) + state.next_multiple_of(page) + index.next_multiple_of(page)
 }
 
-/// Bytes that one sealed shard of `rows` rows takes, in a pool whose pages have `page` bytes.
+/// Bytes that one sealed shard of `rows` rows takes.
+#[must_use]
+pub const fn sealed_bytes(rows: u64, row_bytes: u32, keyed: bool) -> u64 {
+    sealed_bytes_on(1, rows, row_bytes, keyed)
+}
+
+/// Like [`sealed_bytes`], in a pool whose pages have `page` bytes.
 #[must_use]
 pub const fn sealed_bytes_on(page: u64, rows: u64, row_bytes: u32, keyed: bool) -> u64 {
     if rows == 0 {
@@ -202,11 +208,11 @@ mod tests {
         // A few rows: a page each for header, rows, state and index.
         assert_eq!(mutable_bytes(14, 256, 256, true), 16 << 10);
         assert_eq!(mutable_bytes(14, 256, 0, false), 8 << 10);
-        assert_eq!(sealed_bytes_on(1, 14, 256, true), 12 << 10);
+        assert_eq!(sealed_bytes(14, 256, true), 12 << 10);
         let million = mutable_bytes(1_000_000, 256, 256, true);
         assert!(million < 1_000_000 * (512 + 48), "{million}");
         assert_eq!(
-            sealed_bytes_on(1, 1 << 20, 264, false),
+            sealed_bytes(1 << 20, 264, false),
             rounded(4096 + (264 << 20))
         );
         assert_eq!(index_bytes(1), PAGE_BYTES);

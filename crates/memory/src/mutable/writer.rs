@@ -6,14 +6,16 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use mneme_proto::ids::{Epoch, RegionId};
+use mneme_proto::ids::Epoch;
+use mneme_proto::ids::RegionId;
 use mneme_proto::retention::Usage;
 
 use super::usage::UsageColumn;
 use super::{MutableKind, MutableReader, Shared, Slot};
 use crate::ids::StringIds;
 use crate::index::growth::IndexWriter;
-use crate::layout::header::{LayoutKind, LiveHeader, RegionHeader, RegionState};
+use crate::layout::header::LayoutKind;
+use crate::layout::header::{LiveHeader, RegionHeader, RegionState};
 use crate::layout::slot::{FREE, LIVE, slot_crc};
 use crate::layout::words;
 use crate::pool::region::Region;
@@ -82,8 +84,7 @@ pub struct MutableWriter {
     /// The number of free slots below `high`. They form a list through their key fields.
     pub(super) free: u64,
     pub(super) free_first: Option<u64>,
-    /// The row of a free slot.
-    zeros: Vec<u8>,
+    pub(super) scratch: Vec<u8>,
     /// The index offset that was last written to the header page.
     pub(super) index_named: u64,
 }
@@ -95,9 +96,9 @@ impl MutableWriter {
         state: Option<StateSlab>,
         index: IndexWriter,
     ) -> Self {
+        let scratch = vec![0; shared.row_bytes];
         Self {
             ids: StringIds::new(&pool),
-            zeros: vec![0; shared.row_bytes],
             pool,
             shared,
             state,
@@ -107,6 +108,7 @@ impl MutableWriter {
             high: 0,
             free: 0,
             free_first: None,
+            scratch,
             index_named: 0,
         }
     }
@@ -255,9 +257,39 @@ impl MutableWriter {
         self.store(slot.0, header.key(), row, state);
     }
 
+    /// Lets `change` modify a copy of the row, which is then stored, and the state in place.
+    ///
+    /// # Panics
+    /// If the slot holds no row.
+    #[inline]
+    pub fn update(&mut self, slot: Slot, change: impl FnOnce(&mut [u8], &mut [u8])) {
+        let mut row = std::mem::take(&mut self.scratch);
+        row.copy_from_slice(self.row(slot));
+        let header = self.shared.slot(slot.0);
+        assert!(header.flags() == LIVE, "a slot that holds no row");
+        let key = header.key();
+        match &self.state {
+            Some(state) => {
+                let address = state.slab.address(slot.0);
+                // SAFETY: the slot has memory (checked by `row`) in the state slab too, which is
+                // private to this writer; `&mut self` makes this the only borrow.
+                let state = unsafe { std::slice::from_raw_parts_mut(address, state.bytes) };
+                change(&mut row, state);
+            }
+            None => change(&mut row, &mut []),
+        }
+        self.store_row(slot.0, key, LIVE, &row);
+        self.scratch = row;
+    }
+
     pub(super) fn store(&mut self, slot: u64, key: u64, row: &[u8], state: &[u8]) {
         // SAFETY: `self` is borrowed mutably, so the buffers are no part of its slabs.
         unsafe { self.all_slots().open(Slot(slot)).store(key, row, state) };
+    }
+
+    fn store_row(&mut self, slot: u64, key: u64, flags: u32, row: &[u8]) {
+        // SAFETY: as in `store`.
+        unsafe { self.all_slots().open(Slot(slot)).store_row(key, flags, row) };
     }
 
     /// Inserts or overwrites a key's row and state. The call is idempotent. `hint` is the slot in
@@ -338,12 +370,12 @@ impl MutableWriter {
         let shared = &self.shared;
         self.index.remove(key, slot, &**shared);
         let next = self.free_first.map_or(0, |slot| slot + 1);
-        let open = self.all_slots().open(Slot(slot));
-        // SAFETY: as in `store`.
-        unsafe { open.store_row(next, FREE, &self.zeros) };
+        let mut zeros = std::mem::take(&mut self.scratch);
+        zeros.fill(0);
+        self.store_row(slot, next, FREE, &zeros);
+        self.scratch = zeros;
         if let Some(state) = &self.state {
-            // SAFETY: the slot has memory (checked by `open`) in the state slab too, which is
-            // private to this writer; `&mut self` makes this the only borrow.
+            // SAFETY: as in `update`.
             unsafe { std::ptr::write_bytes(state.slab.address(slot), 0, state.bytes) };
         }
         self.usages.set(slot, Usage(0));

@@ -257,6 +257,15 @@ impl FileImage {
 }
 
 impl SealedShard {
+    /// Writes the shard, header first, to `out`.
+    ///
+    /// # Errors
+    /// If a write to `out` fails.
+    pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        self.image()
+            .each_piece(self, |piece, _| out.write_all(piece))
+    }
+
     /// Verifies all rows and string ids in memory, and returns the image of the shard's file, or
     /// `None` if any are damaged. Rows on disk are verified later, as they are read.
     #[must_use]

@@ -461,8 +461,18 @@ impl SealedShard {
     /// # Panics
     /// If the rows are on disk, from where [`SealedShard::each_from`] reads them.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
-        assert!(self.disk().is_none(), "the rows are on disk");
-        self.rows_in(self.inner.content(), 0)
+        self.iter_from(0)
+    }
+
+    /// [`SealedShard::iter`] from slot `slot` on.
+    ///
+    /// # Panics
+    /// If the rows are on disk, from where [`SealedShard::each_from`] reads them.
+    pub fn iter_from(&self, slot: u64) -> impl Iterator<Item = (u64, &[u8])> {
+        let inner = &*self.inner;
+        assert!(inner.disk.is_none(), "the rows are on disk");
+        let first = slot.min(inner.rows);
+        self.rows_in(&inner.content()[first as usize * inner.stride..], first)
     }
 
     /// Calls `each` with the key (or local row) and the row of up to `most` slots from `slot` on,

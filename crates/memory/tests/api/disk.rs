@@ -366,8 +366,7 @@ fn a_file_that_is_written_during_the_load_has_the_final_rows() {
     assert!(shard.verify() && shard.has_file());
     shard.save(&store.path).unwrap();
     let mut plain = Vec::new();
-    let append = |piece: &[u8], _| std::io::Write::write_all(&mut plain, piece);
-    shard.image().each_piece(&shard, append).unwrap();
+    shard.write_to(&mut plain).unwrap();
     assert!(fs::read(&store.path).unwrap() == plain);
     assert_eq!(store.files(), 1);
 }

@@ -80,7 +80,10 @@ fn dense_is_filled_at_creation_and_refuses_rows_out_of_range() {
         assert_eq!(writer.locate(row), None);
     }
     let slot = writer.locate(7).unwrap();
-    writer.write(slot, &[0xAA; 12], &vec![0xBB; writer.state_bytes()]);
+    writer.update(slot, |row, state| {
+        row[0] = 0xAA;
+        state[0] = 0xBB;
+    });
     assert!(!writer.delete(7));
     assert_eq!((writer.row(slot)[0], writer.state(slot)[0]), (0xAA, 0xBB));
     assert_eq!(writer.iter().count(), 1000);
@@ -450,8 +453,10 @@ fn apply(
         Step::Write(key, value) => {
             prop_assert_eq!(writer.locate(key).is_some(), model.contains_key(&key));
             if let Some(slot) = writer.locate(key) {
-                let state = vec![!value; writer.state_bytes()];
-                writer.write(slot, &vec![value; writer.row_bytes()], &state);
+                writer.update(slot, |row, state| {
+                    row.fill(value);
+                    state.fill(!value);
+                });
                 model.insert(key, value);
             }
         }

@@ -255,8 +255,7 @@ fn files_are_restored_or_refused_with_the_reason() {
         assert!(again.iter().eq(shard.iter()));
         drop(again);
         let mut out = Vec::new();
-        let append = |piece: &[u8], _| std::io::Write::write_all(&mut out, piece);
-        shard.image().each_piece(&shard, append).unwrap();
+        shard.write_to(&mut out).unwrap();
         assert_eq!(out, std::fs::read(&path).unwrap());
         drop(shard);
 

@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::FutureExt;
 use mneme_host::clock;
 use mneme_proto::frame::{FrameHeader, FrameKind};
 use mneme_proto::wire4;
@@ -122,9 +123,19 @@ impl TcpConnection {
             .unwrap_or(Err(LATE))
     }
 
-    /// Sends a small pull, push or batch without blocking, allocating or using a runtime, and tells
-    /// the node how much time is `left`. Returns `None` if the node has an older wire version, or
-    /// the send would block or fails; use [`TcpConnection::call`] to get the error.
+    /// Sends a small request without blocking or using a runtime. Returns `None` if the send would
+    /// block or fails; use [`TcpConnection::call`] to get the error.
+    #[must_use]
+    pub fn send_now(mut self, kind: FrameKind, request: u64, body: Vec<Bytes>) -> Option<SentCall> {
+        let wire = self.link.0.quic.wire();
+        let body = wire.request(kind, body).ok()?;
+        let parts = request_parts(wire.version, kind, request, body, None).ok()?;
+        self.open().count_direct_call();
+        self.send(request, &parts).now_or_never()?.ok()
+    }
+
+    /// Like [`TcpConnection::send_now`] for a pull, a push or a batch, without an allocation. It
+    /// tells the node how much time is `left`. A node of an older wire gets no frame in this way.
     #[doc(hidden)]
     #[must_use]
     #[inline]
@@ -273,7 +284,18 @@ impl OwedAnswer {
 
 impl SentCall {
     /// Blocks the thread until the answer arrives or `until` passes, busy-polling while `busy`
-    /// allows. The wait cannot be cancelled, so `until` should be soon. A late call can go on.
+    /// allows. The wait cannot be cancelled, so `until` should be soon.
+    ///
+    /// # Errors
+    /// [`NetError::Closed`] if the connection broke or the answer is late; [`NetError::Frame`].
+    pub fn answer(mut self, busy: &BusyPoll, until: Instant) -> Result<Answer, NetError> {
+        match self.wait(busy, until) {
+            Poll::Ready(answer) => answer,
+            Poll::Pending => Err(self.owed().connection.link.closed(LATE.to_string())),
+        }
+    }
+
+    /// Like [`SentCall::answer`], but a late call can go on.
     #[doc(hidden)]
     pub fn wait(&mut self, busy: &BusyPoll, until: Instant) -> Poll<Result<Answer, NetError>> {
         loop {
