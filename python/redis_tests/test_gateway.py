@@ -147,7 +147,7 @@ def test_rows_are_values_and_errors_say_what_to_do(cluster, name, gateway):
             (("HGET", "a", "b"), "unknown command 'HGET'"),
             (("GET", "7"), "not TABLE:KEY"),
             (("GET", "absent:7"), "'default/absent'"),
-            (("GET", f"{name}:x"), f"'x' is no key of table 'default/{name}'"),
+            (("GET", f"{name}:x"), f"'x' is not a key of table 'default/{name}'"),
             (("SET", f"{name}:7", "short"), "has 5 B, and a row .* has 8 B"),
             (("MSET", f"{name}:7", bytes(8), f"{name}:8", "short"), "has 5 B"),
             (("SET", f"{name}:7", row, "EX", 5), "no option such as 'EX'"),
@@ -201,7 +201,7 @@ def test_other_addresses_need_a_password_and_tls(cluster, name, gateway, tmp_pat
     (tmp_path / "password").write_text("secret\r\n")
     password = ["--password-file", tmp_path / "password"]
     for options, says in [
-        (["--listen", "192.0.2.1:6379", *password], "no loopback address"),
+        (["--listen", "192.0.2.1:6379", *password], "not a loopback address"),
         (["--listen", "127.0.0.1:0", "--padded", name], "more than 4 u8"),
     ]:
         command = ["mneme", "resp", "--config", cluster.config, *options]

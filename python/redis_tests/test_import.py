@@ -15,7 +15,7 @@ def test_values_become_rows(cluster, name, valkey):
         r.hset("item:hash", "a", 1)
         r.config_set("requirepass", "secret")
     url = f"redis://:secret@127.0.0.1:{valkey}"
-    with pytest.raises(mneme.FileError, match=f"^reds://127.0.0.1:{valkey}: the only URLs"):
+    with pytest.raises(mneme.FileError, match=f"^reds://127.0.0.1:{valkey}: a file URL must"):
         cluster.import_file(name, url.replace("redis", "reds"), create=True)
     options = ["--match", "item:*", "--create", "--dtype", "f32", "--config", cluster.config]
     ended = subprocess.run(["mneme", "import", name, url, *options], capture_output=True, text=True)
@@ -39,7 +39,7 @@ def test_a_bad_key_or_value_changes_nothing(cluster, name, valkey):
         ("d:*", "no key matches"),
         ("e:*", "no row can hold"),
         ("a:1*", "give prefix"),
-        (None, "which keys"),
+        (None, "needs a key pattern"),
     ]:
         with pytest.raises(mneme.InvalidError, match=says):
             cluster.import_file(name, url, match=match)

@@ -178,7 +178,7 @@ def test_a_job_gives_the_rows_of_an_import(cluster, staging, name, options, tmp_
         ([0, 1], [[1, 2], [1, 1e9]], "key 1 has a value that f16 does not hold"),
         ([0, 1], [[1, 2], [1, 1e99]], "key 1: .* outside the range of float32"),
         ([0, None], [[1, 2]] * 2, "a row .* has a null"),
-        ([0, -1], [[1, 2]] * 2, "key -1 .* no row of a dense table"),
+        ([0, -1], [[1, 2]] * 2, "key -1 .* not a valid row id of a dense table"),
         ([0, 2], [[1, 2]] * 2, "2 rows and the key 2"),
         ([], [], "no rows"),
     ],

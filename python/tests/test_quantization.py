@@ -190,7 +190,7 @@ def test_snapshots_and_deltas(cluster: mneme.Embedded, name: str, tmp_path: Path
     place.create([table, source], name="b", since="a")
     delta = tmp_path / "delta.safetensors"
     place.export_delta(source, delta, since="a")
-    with pytest.raises(mneme.InvalidError, match="does not record"):
+    with pytest.raises(mneme.InvalidError, match="has no digest"):
         cluster.import_file(copy.name, delta, delta=True)
     place.export_delta(table, delta, since="a")
     assert cluster.import_file(copy.name, delta, delta=True).rows == 2

@@ -123,10 +123,10 @@ def test_a_change_that_removes_rows_needs_a_confirmation(cluster, name):
     ("options", "says"),
     [
         ({"evict": "lru"}, "needs a limit"),
-        ({"evict": "fifo", "max_rows": 9}, "none of lru, lfu"),
+        ({"evict": "fifo", "max_rows": 9}, "known: lru, lfu"),
         ({"ttl": "7"}, "such as 90s"),
         ({"ttl": 0.01}, "from 1s to 3650d"),
-        ({"admit_after": 256}, "admit_after: it is at most 255"),
+        ({"admit_after": 256}, "admit_after: it must be at most 255"),
         ({"admit_after": 2, "dtype": "u8"}, "gradient and add"),
         ({"sketch_bytes": 4096}, "needs admit_after"),
         ({"ttl": "1d", "kind": "dense", "rows": 5}, "for hashed tables"),

@@ -82,7 +82,7 @@ def test_a_merge_refuses_what_it_cannot_do(cluster, name, tmp_path):
     with pytest.raises(mneme.TableStateError, match="sealed tables"):
         cluster.import_file(name, path, seal=True, merge=True)
     cluster.table(name).seal()
-    with pytest.raises(mneme.InvalidError, match="key 5 has a row and is to be deleted"):
+    with pytest.raises(mneme.InvalidError, match="key 5 is among both the new rows"):
         cluster.import_file(name, path, seal=True, merge=True, delete_keys=[5])
     np.save(tmp_path / "dense.npy", np.ones((3, 1), np.float32))
     cluster.import_file(f"{name}-dense", tmp_path / "dense.npy", create=True, seal=True)
@@ -182,7 +182,7 @@ def test_files_of_keys_are_read_as_an_import_reads_them(cluster, name, tmp_path)
 
     np.save(tmp_path / "rows.npy", np.ones((1, 1), np.float32))
     pq.write_table(pa.table({"id": [1], "user_id": [2]}), tmp_path / "two.parquet")
-    with pytest.warns(UserWarning, match="'id' may not be the right one"):
+    with pytest.warns(UserWarning, match="'id' may not be the key column"):
         cluster.import_file(name, tmp_path / "rows.npy", keys=tmp_path / "two.parquet", seal=True)
 
 

@@ -352,7 +352,7 @@ mod tests {
             ("dax:", "names no device"),
             ("dax:/dev/dax0.0,size=0", "size is 0"),
             ("dax:/dev/dax0.0,coherence=multi-host", "add trust=shared"),
-            ("dax:/dev/dax0.0,coherence=yes", "none of host, multi-host"),
+            ("dax:/dev/dax0.0,coherence=yes", "known: host, multi-host"),
             (
                 "dax:/dev/dax0.0,erase=yes",
                 "a pool id from the node's error",

@@ -60,7 +60,10 @@ fn a_backup_brings_versions_and_labels_to_another_cluster() {
     // The same restore again moves no label back.
     other.ok("bundle rollback ranker");
     let again = other.ok(&format!("{line} --replace"));
-    assert_contains!(again["warnings"].to_string(), "had the label live at 2");
+    assert_contains!(
+        again["warnings"].to_string(),
+        "has the label live at 2 in the snapshot"
+    );
     assert_eq!(other.ok("bundle describe ranker")["labels"]["live"], 1);
 }
 

@@ -117,7 +117,10 @@ fn a_version_that_looks_broken_is_committed_only_by_force() {
     dev.refused("bundle commit ranker@2 --without items", &["3 rows"]);
     dev.refused("bundle commit ranker@2 --adopt", &["is open"]);
     let force = "bundle commit ranker@2 --reuse items --force";
-    assert_contains!(dev.mneme().ok(force).stderr, "live has 8, and is forced");
+    assert_contains!(
+        dev.mneme().ok(force).stderr,
+        "live has 8, which --force allows"
+    );
     dev.ok(force);
     dev.refused(
         "bundle commit ranker@2 --reuse shops",

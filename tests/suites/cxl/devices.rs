@@ -41,7 +41,7 @@ fn a_device_with_other_data_is_formatted_only_with_the_erase_option() {
     // Some file systems begin with zeros, and so does a matrix whose first row is padding.
     for offset in [65_536, 0] {
         device.as_file().write_all_at(b"a model", offset).unwrap();
-        Dev::refuses_pool(&pool(&device, ""), &["no pool", "erase=foreign"]);
+        Dev::refuses_pool(&pool(&device, ""), &["not a mneme pool", "erase=foreign"]);
     }
     let memory = pool(&device, ",erase=foreign");
     let mut first = Dev::start_with(&["--memory", &memory]);

@@ -36,7 +36,7 @@ fn tables_come_back_as_they_were_left() {
     set("to-disk", "disk");
     to_disk.assign(&[2], &[7.0]);
     let wrong = "table set back --durability tape";
-    mneme.refused(2, wrong, &["neither memory nor disk"]);
+    mneme.refused(2, wrong, &["is unknown; known: memory, disk"]);
     dev.restart_all();
 
     let (client, mneme) = (dev.client(), dev.mneme());

@@ -177,7 +177,11 @@ fn the_end_of_text_rule_survives_imports_copies_and_restarts() {
     let folder = save(&dev, &config(), &shards());
     let mneme = dev.mneme();
     let run = |line: &str| mneme.json(line);
-    let warns = |line: &str| run(line)["warnings"].to_string().contains("keeps its rule");
+    let warns = |line: &str| {
+        run(line)["warnings"]
+            .to_string()
+            .contains("rule cannot change")
+    };
     assert!(!warns(&format!("engram import new {folder}")));
     let client = dev.client();
     let spec = TableSpec {

@@ -152,7 +152,7 @@ fn a_folder_with_a_wrong_setting_is_refused_and_the_setting_is_named() {
         (json!({"engram_num_embeddings": [420]}), "need [420, 508]"),
         (json!({"engram_num_embeddings": [420, 509]}), "says 509"),
         (json!({"engram_vocab_size": 200}), "is [420, 508]"),
-        (json!({"engram_head_dim": 48}), "no multiple of 32"),
+        (json!({"engram_head_dim": 48}), "not a multiple of 32"),
         (json!({"engram_head_dim": 32}), "mean 32 x f8e4m3"),
         (json!({"engram_pad_token_id": 1100}), "as --pad"),
         (json!({"model_type": "hy_v4_flash"}), "no config.json of"),

@@ -59,7 +59,7 @@ fn missing_and_wrong_numbers_are_refused_by_name() {
     mneme.refused(
         1,
         &[&import[..], &parameters("1")].concat(),
-        &["can get none"],
+        &["they cannot be added"],
     );
 }
 

@@ -119,12 +119,12 @@ fn sharded_safetensors() {
             r#"{"a": "model-00001-of-00002.safetensors", "c": "model-00001-of-00002.safetensors"}"#,
             "'c'",
         ),
-        (r#"{"a": "../a.safetensors"}"#, "no name of a file"),
+        (r#"{"a": "../a.safetensors"}"#, "not a plain file name"),
         (r#"{"a": "gone.safetensors"}"#, "gone.safetensors"),
         (r#"{"b": "model-00001-of-00002.safetensors"}"#, "'a'"),
         (
             r#"{"a": "x.safetensors", "a": "x.safetensors"}"#,
-            "stands twice",
+            "occurs twice",
         ),
     ] {
         site.write("m/model.safetensors.index.json", index(map).as_bytes());
@@ -184,7 +184,7 @@ fn raw_rows_with_a_manifest() {
         ("e3069283", "x", "eight hexadecimal digits"),
         ("\"rows\": 3", "\"rows\": 4", "9 B of 'rows.bin'"),
         ("\"dim\": 3", "\"dim\": 18446744073709551615", "rows of"),
-        ("rows.bin", "../rows.bin", "no name of a file"),
+        ("rows.bin", "../rows.bin", "not the name of a file"),
         ("keys.bin", "rows.bin", "9 B of 'rows.bin'"),
         ("u8", "u9", "unknown"),
         ("\"dim\": 3", "\"dim\": 3, \"x\": 1", "unknown field"),

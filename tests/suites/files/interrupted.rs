@@ -155,7 +155,7 @@ fn an_import_without_replace_keeps_rows_that_came_while_it_read_its_file() {
     let checked = import.check(&client).unwrap();
     fleet.ok("import t new.npy");
     let stored = checked.store(&mut |_| ControlFlow::Continue(()));
-    assert_contains!(stored.unwrap_err().to_string(), "has got rows");
+    assert_contains!(stored.unwrap_err().to_string(), "rows were written to it");
     assert_eq!(Rows::open(&client, "t").pull(&[99]), [2.0]);
 }
 

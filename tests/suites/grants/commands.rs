@@ -103,7 +103,7 @@ fn the_write_grant_cannot_replace_a_mutable_table_by_a_version() {
             1,
             &[&import, extra].concat(),
             &[
-                "the first version of table 'emb' ends its pushes",
+                "the first version of table 'emb' makes it read-only",
                 "may write table 'default/emb', not administer it",
             ],
         );

@@ -239,5 +239,5 @@ fn bad_options_are_refused_by_name() {
         .create_table(padded)
         .expect_err("refused")
         .to_string();
-    assert_contains!(error, "padding-key: 4", "4 of them, from 0 on");
+    assert_contains!(error, "padding-key: 4", "4 rows, numbered from 0");
 }

@@ -274,7 +274,7 @@ fn an_erasure_refuses_an_ambiguous_file_of_keys() {
         "ticket_id,account\n1,2\n",
         "item_id,user\n1,2\n",
     ] {
-        dev.refused(&erase("h", "a.csv", text), &["may not be the right one"]);
+        dev.refused(&erase("h", "a.csv", text), &["may not be the key column"]);
     }
     for text in ["SKU-123A\nSKU-124B\n", "ann@mail.co.id\n"] {
         dev.refused(&erase("s", "a.csv", text), &["may be a header"]);
@@ -504,7 +504,7 @@ fn the_last_whole_version_outlasts_a_bad_block_that_no_read_has_met() {
         let erase = format!("table erase t --keys 7 {options}");
         fleet.refused(&erase, &["default/t", "bad blocks", "export --partial"]);
         let import = format!("import t t.npy --seal --replace-previous {options}");
-        fleet.refused(&import, &["the last that is whole"]);
+        fleet.refused(&import, &["is the only complete one"]);
     }
     fleet.ok("table rollback t");
     fleet.ok("table erase t --keys 7");
@@ -520,7 +520,7 @@ fn a_merge_reads_its_base_before_it_replaces_the_previous_version() {
     write_f32_npy(&fleet.path("one.npy"), &[1, disk::DIM], &[1.0; disk::DIM]);
     mneme_tests::files::write_npy(&fleet.path("key.npy"), "<u8", &[1], &[0; 8]);
     let merge = "import t one.npy --keys key.npy --seal --merge --replace-previous";
-    fleet.refused(merge, &["the last that is whole"]);
+    fleet.refused(merge, &["is the only complete one"]);
     fleet.ok("table rollback t");
     disk::check(&fleet, "t", disk::SMALL, 1);
 }

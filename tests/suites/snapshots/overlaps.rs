@@ -49,7 +49,7 @@ fn a_table_that_is_being_restored_does_not_pass_for_complete() {
         for line in ["restore shared --as u", "create u --to shared"] {
             fleet.refused(
                 &format!("snapshot {line}"),
-                &["being restored", "let a running one end", "--replace"],
+                &["being restored", "wait if it is still running", "--replace"],
             );
         }
         ControlFlow::Continue(())

@@ -379,7 +379,7 @@ mod tests {
                 &format!("{hashed} --optimizer sgd --opt lr"),
                 "is not NAME=VALUE",
             ),
-            (&format!("{hashed} --init ones"), "'ones': it is none of"),
+            (&format!("{hashed} --init ones"), "'ones': use zeros,"),
             (
                 &format!("{hashed} --init uniform:1:-1"),
                 "the lower bound 1 is not below the upper bound -1",
@@ -394,7 +394,7 @@ mod tests {
             ),
             (
                 "t --kind dense --rows 4 --dtype f32 --dim 1 --padding-key 4",
-                "padding-key: 4 is no row: the table has 4 of them, from 0 on",
+                "padding-key: 4 is out of range: the table has 4 rows, numbered from 0",
             ),
             (
                 "t --kind hashed --dtype f16 --dim 1 --init constant:70000",
