@@ -187,9 +187,8 @@ fn parse_size(value: &toml::Value) -> Result<u64, &'static str> {
 
 fn parse_time(value: &toml::Value) -> Result<Duration, &'static str> {
     let span = value.as_str().and_then(|text| text.parse::<Span>().ok());
-    Ok(span
-        .ok_or(r#"is not a duration: give one such as "10s""#)?
-        .0)
+    let span = span.ok_or(r#"is not a duration: give one such as "10s""#)?;
+    Ok(span.0)
 }
 
 pub(crate) fn check_staleness(bound: Option<Duration>) -> Result<(), String> {

@@ -275,7 +275,8 @@ impl Adapter {
                 return Err(error);
             };
             if gbits(device) > fastest {
-                tracing::warn!(%error, device = name, "a faster port has refused the GPU memory");
+                let what = "a faster port has refused the GPU memory, so calls take slower ports";
+                tracing::warn!(%error, device = name, "{what}");
             } else {
                 tracing::debug!(%error, device = name, "calls take other ports");
             }

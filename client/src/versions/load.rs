@@ -551,7 +551,8 @@ impl Loader {
                 Some(place) if has_capacity(&frames[place].0) => place,
                 _ => {
                     frames.push((LoadFrame::new(shard, *next, 0, Bytes::new()), Vec::new()));
-                    *open[shard as usize].insert(frames.len() - 1)
+                    open[shard as usize] = Some(frames.len() - 1);
+                    frames.len() - 1
                 }
             };
             *next += 1;

@@ -118,10 +118,14 @@ impl MappedTable {
         let rows = keys as u64;
         let bytes = keys as u64 * u64::from(router.spec.row_bytes());
         let [socket, quic] = node.estimate_frames(rows, bytes);
+        let frames = match socket.setup_ns {
+            0 => socket.call_ns.min(quic.call_ns),
+            _ => quic.call_ns,
+        };
         // The map's set-up cost includes connecting the socket, which first needs a QUIC link.
-        let (frames, connected_us, dial_ns) = match socket.setup_ns {
-            0 => (socket.call_ns.min(quic.call_ns), SOCKET_COST.setup_us, 0),
-            _ => (quic.call_ns, 0, quic.setup_ns),
+        let (connected_us, dial_ns) = match socket.setup_ns {
+            0 => (SOCKET_COST.setup_us, 0),
+            _ => (0, quic.setup_ns),
         };
         let setup_ns = u64::from(cost.setup_us.saturating_sub(connected_us)) * 1000 + dial_ns;
         let ways = [
