@@ -413,7 +413,10 @@ impl Store {
             Ok(()) => Ok(true),
             Err(fault @ Error::Damaged { .. }) => {
                 let name = &manifest.name;
-                let why = format!("snapshot '{name}' is kept, but not counted: {fault}");
+                let why = format!(
+                    "snapshot '{name}' failed to verify, so it stays and does not count towards \
+                     the number to keep: {fault}"
+                );
                 warning.get_or_insert(why);
                 Ok(false)
             }
