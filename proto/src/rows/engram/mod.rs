@@ -178,7 +178,10 @@ impl EngramSpec {
         let primes = layer.primes.iter().flatten();
         for (head, (&prime, &offset)) in primes.zip(&layer.offsets).enumerate() {
             if prime == 0 || prime > DENSE_ROWS_MAX - sum {
-                let why = format!("{prime} for head {head} must be 1 to 2^48 - {sum}");
+                let why = format!(
+                    "{prime} for head {head}, after {sum} rows; each must be at least 1, and their \
+                     sum at most 2^48"
+                );
                 return wrong("primes", why);
             }
             if offset != sum {

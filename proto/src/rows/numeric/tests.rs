@@ -228,7 +228,7 @@ fn stochastic_means_are_right() {
 }
 
 #[test]
-fn i8_and_u8_round_to_the_nearest_integer() {
+fn i8_narrows_with_rounding_and_i8_and_u8_widen_exactly() {
     let mut bytes = [0; 4];
     narrow(Dtype::I8, &[-128.0, 127.0, -1.0, 2.5], &mut bytes);
     assert_eq!(bytes, [0x80, 0x7F, 0xFF, 2]);
