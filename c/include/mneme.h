@@ -188,7 +188,7 @@ typedef struct mneme_bundle mneme_bundle;
 /* The tables of one version. Take one for each request, so that it mixes no two versions. */
 typedef struct mneme_bundle_version mneme_bundle_version;
 
-/* What a version is. */
+/* The description of a bundle's version. */
 typedef struct mneme_bundle_version_info {
     uint32_t size;
     /* How many tables it has. */
@@ -196,7 +196,7 @@ typedef struct mneme_bundle_version_info {
     uint64_t number;
     /* When it was committed, in milliseconds since 1970. */
     uint64_t committed_ms;
-    /* What its publisher has noted, up to any NUL. Valid until the version is closed. */
+    /* Its publisher's note, up to any NUL. Valid until the version is closed. */
     const char *note;
 } mneme_bundle_version_info;
 
@@ -241,7 +241,7 @@ int mneme_bundle_version_table(const mneme_bundle_version *version, const char *
 
 /* Convert each row to `dim` floats. The buffer must be aligned for them. */
 #define MNEME_PULL_F32 1
-/* Succeed although nodes do not answer. It needs `statuses`. */
+/* Succeed even if some nodes do not answer. It needs `statuses`. */
 #define MNEME_PULL_PARTIAL 2
 
 /* How to pull. */
@@ -293,9 +293,9 @@ typedef struct mneme_job mneme_job;
  * started it has returned. A client's callbacks run one at a time on a thread of their own. They
  * may call any function, mneme_error_message() too, and must not throw.
  *
- * Inside a callback no call waits for another callback. That of a job which is closed there may
- * still be due, so keep its context until it has run. A callback may close its own job while a
- * wait or a cancel is blocked on it, but not if any call on that handle may yet begin. */
+ * Inside a callback no call waits for another callback. If it closes another job, that job's
+ * callback may still be due, so keep its context until it has run. A callback may close its own
+ * job while a wait or a cancel is blocked on it, but not if a new call on that handle may begin. */
 typedef void (*mneme_callback)(void *context, int code);
 
 /* The word of a job that has succeeded. That of a failed one is MNEME_DONE plus its error. */
@@ -406,7 +406,7 @@ int mneme_push(const mneme_table *table, uint32_t mode, const uint64_t *keys, si
 /* Copies a push and applies it in the background. Pushes of a client to one key keep their
  * order. mneme_flush() tells the result. If this call fails, nothing was queued.
  *
- * It waits for room. The push then has its whole deadline. */
+ * It blocks while too many pushes to the table are in flight. The deadline starts afterwards. */
 int mneme_push_async(const mneme_table *table, uint32_t mode, const uint64_t *keys, size_t count,
                      const void *values, size_t values_bytes, const mneme_push_options *options);
 
@@ -525,7 +525,7 @@ int mneme_view_get_info(const mneme_view *view, mneme_view_info *info);
 int mneme_view_get_shard(const mneme_view *view, uint32_t shard, const void **address,
                          uint64_t *rows);
 
-/* 1 while the memory holds the version and may be read, and then 0. Rows count only if this
+/* 1 while the memory holds the version and may be read, and then 0. Use rows only if this
  * returns 1 after they were read. */
 int mneme_view_is_valid(const mneme_view *view);
 
@@ -570,7 +570,7 @@ int mneme_cache_get(const mneme_cache *cache, const mneme_bytes *names, size_t c
 int mneme_cache_exists(const mneme_cache *cache, const mneme_bytes *names, size_t count,
                        uint8_t *found, uint64_t deadline_us);
 
-/* Like mneme_cache_exists(), but it counts no hits or misses. Earlier names outlast later ones. */
+/* Like mneme_cache_exists(), but it counts no hits or misses. Later names are evicted first. */
 int mneme_cache_touch(const mneme_cache *cache, const mneme_bytes *names, size_t count,
                       uint8_t *found, uint64_t deadline_us);
 
@@ -580,9 +580,9 @@ int mneme_cache_delete(const mneme_cache *cache, const mneme_bytes *names, size_
 
 /* ---- The log and the statistics -------------------------------------------------------------- */
 
-/* No event waits. */
+/* The log is empty. */
 #define MNEME_LOG_NONE 0
-/* The library has given something up. */
+/* An operation of the library has failed for good. */
 #define MNEME_LOG_ERROR 1
 /* Something needs attention, such as a certificate that expires. */
 #define MNEME_LOG_WARNING 2
