@@ -11,8 +11,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mneme_client::blocking::Table;
-use mneme_client::{ClientError, PullOptions};
-use mneme_files::{CATCH_UP, Column, Format, KeyColumn, RowKeys, RowWriter, Spool, has_npy_type};
+use mneme_client::{ClientError, Plane, PullOptions};
+use mneme_files::{
+    CATCH_UP, Column, Form, Format, KeyColumn, RowKeys, RowWriter, Spool, has_npy_type,
+};
 use mneme_proto::frame::Missing;
 use mneme_proto::map::TableMap;
 use mneme_proto::retention::Usage;
@@ -409,5 +411,14 @@ impl Export {
 }
 
 pub(crate) fn columns_of(spec: &TableSpec) -> Vec<Column> {
-    spec.schema.planes.iter().map(Column::from).collect()
+    spec.schema.planes.iter().map(column_of).collect()
+}
+
+pub(crate) fn column_of(plane: &Plane) -> Column {
+    Column {
+        name: plane.name.clone(),
+        dtype: plane.dtype,
+        width: plane.width,
+        form: Form::Plain,
+    }
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use mneme_files::{Column, Entry, FileError, Order, RowWriter, Sorter, Spool};
+use mneme_files::{Entry, FileError, Order, RowWriter, Sorter, Spool};
 use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::schema::{Dtype, KeyType, RowSchema, TableSpec};
 use mneme_proto::table_options::TableOptions;
@@ -14,7 +14,7 @@ use super::Import;
 use crate::AdminError;
 use crate::bulk::{SpooledRows, write_file};
 use crate::error::io_error;
-use crate::export::columns_of;
+use crate::export::{column_of, columns_of};
 use crate::limits::{REDIS_CONNECT_WITHIN, REDIS_KEYS_AT_ONCE, REDIS_VALUE_BYTES_MAX};
 use crate::s3::LocalCopy;
 use crate::text::of;
@@ -329,7 +329,7 @@ impl Download<'_> {
             (_, dtype) => {
                 let dtype = dtype.unwrap_or(Dtype::U8);
                 let schema = RowSchema::single(dtype, row_bytes as u32 / dtype.bytes());
-                schema.planes.iter().map(Column::from).collect()
+                schema.planes.iter().map(column_of).collect()
             }
         };
         let mut rows = self.rows.last_of_each()?;

@@ -121,7 +121,7 @@ impl DeltaNote {
     }
 
     fn columns(&self, state: &[Column]) -> Vec<Column> {
-        let mut columns = Vec::from_iter(self.planes().iter().map(Column::from));
+        let mut columns = Vec::from_iter(self.planes().iter().map(Column::of_plane));
         columns.extend_from_slice(state);
         columns
     }

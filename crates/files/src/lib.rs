@@ -566,13 +566,11 @@ pub enum Form {
     Count,
 }
 
-impl From<&Plane> for Column {
-    fn from(plane: &Plane) -> Self {
+impl Column {
+    fn of_plane(plane: &Plane) -> Self {
         Self::new(&plane.name, plane.dtype, plane.width, Form::Plain)
     }
-}
 
-impl Column {
     fn new(name: impl Into<String>, dtype: Dtype, width: u32, form: Form) -> Self {
         Self {
             name: name.into(),

@@ -87,7 +87,7 @@ impl ReadOptions<'_> {
         Ok(RowFile {
             path: path.to_owned(),
             rows: 0,
-            columns: planes.iter().map(Column::from).collect(),
+            columns: planes.iter().map(Column::of_plane).collect(),
             keys: Keys {
                 source: KeySource::Read(Spool::new(self.key_type.unwrap_or_default())),
                 column: None,

@@ -95,9 +95,11 @@ impl RowKeys {
                 Ok(numbers.collect::<Result<Vec<_>, _>>()?.into())
             }
             (Some(ids), KeyType::String) => {
-                let too_long = ids.iter().position(|id| id.len() > ID_BYTES_MAX);
-                let why = |at| format!("the id at position {at} is longer than {ID_BYTES_MAX} B");
-                too_long.map(why).map_or(Ok(self), Err)
+                if let Some(at) = ids.iter().position(|id| id.len() > ID_BYTES_MAX) {
+                    let why = format!("the id at position {at} is longer than {ID_BYTES_MAX} B");
+                    return Err(why);
+                }
+                Ok(self)
             }
         }
     }

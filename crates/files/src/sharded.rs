@@ -62,10 +62,13 @@ pub(crate) fn arrays(path: &Path, wanted: &Wanted<'_>) -> Result<Vec<Array>, Fil
     let needed = needed(path, map, wanted)?;
     let mut arrays = Vec::new();
     for (file, named) in of_file {
-        let need = needed
-            .as_ref()
-            .map_or(Some(&Need::Rows), |all| all.get(file));
-        let Some(need) = need else { continue };
+        let need = match &needed {
+            None => Need::Rows,
+            Some(needed) => match needed.get(file) {
+                Some(need) => *need,
+                None => continue,
+            },
+        };
         match (of_shard(path, file, named, map), need) {
             (Ok(opened), _) => arrays.extend(opened),
             // An incomplete checkpoint is fine as long as the wanted rows are there.
