@@ -185,7 +185,7 @@ fn sealed_regions_are_taken_over() {
 }
 
 #[test]
-fn files_other_than_complete_sealed_regions_are_removed() {
+fn only_complete_sealed_regions_and_foreign_files_are_kept() {
     let folder = tempfile::tempdir().unwrap();
     let strange = folder.path().join("notes.txt");
     fs::write(&strange, "of somebody else").unwrap();

@@ -160,7 +160,7 @@ impl FrameStream {
         let request = header.request.get();
         if arriving.bytes > end {
             let more = arriving.bytes - end;
-            let why = format!("{more} more bytes arrived before it was answered");
+            let why = format!("{more} B more arrived before it was answered");
             return Err(malformed(request, why).into());
         }
         if arriving.files.lost {

@@ -336,7 +336,7 @@ async fn malformed_bytes_are_refused() {
         (
             true,
             [header(FrameKind::Pull, 1).as_bytes(), b"ab"].concat(),
-            "1 B follow it",
+            "1 B more arrived",
         ),
     ];
     for (greeted, bytes, expected) in cases {
