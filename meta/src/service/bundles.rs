@@ -42,7 +42,7 @@ fn permitted<'a>(
     let absent = match (found, has) {
         (Some(record), _) if has >= Some(needs) => return Ok(record),
         (None, _) if peer.role != Role::Client => return Err(name.unknown()),
-        (_, None) => "if it exists,  ",
+        (_, None) => "if it exists, ",
         (_, Some(_)) => "",
     };
     let verb = needs.verb();

@@ -30,7 +30,7 @@ struct LastHeartbeat {
 }
 
 /// When each node was last heard from in the current term. All times come from one injected clock.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Leases {
     term: u64,
     since: Duration,
@@ -52,8 +52,16 @@ impl Leases {
     #[must_use]
     pub fn new(now: Duration) -> Self {
         Self {
+            term: 0,
             since: now,
-            ..Self::default()
+            heard: BTreeMap::new(),
+            replaced: BTreeMap::new(),
+            condemned: BTreeSet::new(),
+            counts: Counts::default(),
+            moves: MoveReports::default(),
+            quotas: Quotas::default(),
+            health: HealthReports::default(),
+            is_recorded: false,
         }
     }
 

@@ -104,6 +104,16 @@ impl TableRegistry {
             })
     }
 
+    /// The tables of a tenant, ordered by name.
+    pub(super) fn of_tenant<'a>(
+        &'a self,
+        tenant: &'a str,
+    ) -> impl Iterator<Item = &'a TableRecord> {
+        let from = self.names.range((tenant.to_owned(), String::new())..);
+        let own = from.take_while(move |((of, _), _)| of == tenant);
+        own.filter_map(|(_, id)| self.get(*id))
+    }
+
     /// The tables of a tenant whose names begin with `start`, ordered by name.
     pub(super) fn beginning_with(&self, tenant: &str, start: &str) -> Vec<&TableRecord> {
         let from = self.names.range((tenant.to_owned(), start.to_owned())..);

@@ -120,7 +120,7 @@ impl State {
 
     /// The tables of a tenant, ordered by name.
     pub fn tables_of<'a>(&'a self, tenant: &'a str) -> impl Iterator<Item = &'a TableRecord> {
-        self.tables.beginning_with(tenant, "").into_iter()
+        self.tables.of_tenant(tenant)
     }
 
     /// Refuses a tenant that principals cannot belong to, so that a mistyped name gives nobody a

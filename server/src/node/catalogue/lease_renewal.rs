@@ -46,7 +46,10 @@ impl KnownAssignments {
             None => (self.complete, &[][..]),
         };
         let served = self.served.get(&table.id).copied().unwrap_or_default();
-        (served < revision).then(|| keep_only(table, kept).map(Arc::new))?
+        if served >= revision {
+            return None;
+        }
+        keep_only(table, kept).map(Arc::new)
     }
 }
 

@@ -306,12 +306,15 @@ impl LocalCopies {
     fn log_lost_shards(&self, table: &Table) {
         let lost = table.places.iter().filter(|p| p.lost && p.outage.is_none());
         let shards = lost.count();
+        if shards == 0 {
+            return;
+        }
         let folder = self.storage.directory.table_dir(table.id);
         let folder = folder.display();
-        if shards > 0 && table.is_replicated && !table.is_lost {
+        if table.is_replicated && !table.is_lost {
             let name = &table.spec.full_name();
             tracing::warn!("{folder} lacks {shards} copies of '{name}'; other nodes serve them");
-        } else if shards > 0 && (table.is_sealed() || table.spec.durability == Durability::Disk) {
+        } else if table.is_sealed() || table.spec.durability == Durability::Disk {
             let lost = table.lost();
             tracing::error!("{folder} lacks {shards} shards, or is an older copy: {lost}");
         }

@@ -128,7 +128,9 @@ impl HeldTable {
 
     /// Returns whether the table is sealed and the mutable rows that it replaced are to be kept.
     pub(crate) fn keeps_replaced(&self) -> bool {
-        self.record.iter().any(|r| r.options.replaced.is_some())
+        self.record
+            .as_ref()
+            .is_some_and(|record| record.options.replaced.is_some())
     }
 
     /// The table's record and intact contents, for rebuilding a lost catalogue.

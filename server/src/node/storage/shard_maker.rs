@@ -138,10 +138,12 @@ impl<'a> ShardMaker<'a> {
         numbers: &mut NumberBlock,
     ) -> Option<Arc<SealedShard>> {
         let load = self.load_as(shard, numbers);
-        let adopt = |pool| {
-            let warn = |error: &_| tracing::warn!(%error, "a kept region cannot be used");
-            let adopted = SealedShard::adopt(&file.path, pool, &load);
-            adopted.inspect_err(warn).ok()?
+        let adopt = |pool| match SealedShard::adopt(&file.path, pool, &load) {
+            Ok(adopted) => adopted,
+            Err(error) => {
+                tracing::warn!(%error, "a kept region cannot be used");
+                None
+            }
         };
         // Search only the pools that the table may use now. A fallback pool, used while the table's
         // tier was missing, may since have become shared (I-13).
