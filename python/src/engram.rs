@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use crate::arrays::{Shape, read_keys};
 use crate::errors;
-use crate::files::{from_json, json};
+use crate::files::from_json;
 use crate::fork::ProcessLocal;
 use crate::log::{detached, forward};
 use crate::table::{Opened, Table, deadline_of};
@@ -108,7 +108,8 @@ impl Lookup {
     /// The table's Engram hash parameters, as JSON.
     fn numbers(&self, py: Python<'_>) -> PyResult<String> {
         let (opened, _) = self.made(py)?;
-        json(py, &opened.table(py)?.spec().engram)
+        let spec = opened.table(py)?.spec();
+        serde_json::to_string(&spec.engram).map_err(|e| errors::plain(py, "MnemeError", e))
     }
 
     /// Row ids of tokens: layer after layer, text after text, token after token, head after head.
@@ -248,5 +249,6 @@ pub fn engram_numbers(
         vocabulary: vocabulary.map(|map| VocabularyDigest::of(&map)),
     };
     let spec = py.detach(|| geometry.spec_of(model));
-    json(py, &spec.map_err(|e| errors::invalid(py, e))?)
+    let spec = spec.map_err(|e| errors::invalid(py, e))?;
+    serde_json::to_string(&spec).map_err(|e| errors::plain(py, "MnemeError", e))
 }

@@ -798,6 +798,7 @@ impl Table {
         read_keys(&PyList::new(py, [key])?.into_any(), &mut keys)?;
         let found = py.detach(|| table.where_key(keys[0]));
         let found = found.map_err(|error| self.error(py, &error))?;
-        json(py, &mneme_admin::reports::Whereabouts::from(found))
+        let report = mneme_admin::reports::Whereabouts::from(found);
+        serde_json::to_string(&report).map_err(|e| errors::plain(py, "MnemeError", e))
     }
 }
