@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import sys
-import types
 from typing import Any
 
 import numpy as np
@@ -26,10 +25,12 @@ _NARROW_FLOATS = {4: "bfloat16", 10: "float8_e4m3fn", 12: "float8_e5m2"}
 _IMMUTABLE = ("jax", "jaxlib", "pyarrow", "tensorflow")
 
 
-def borrow(owner: object, **interface: Any) -> npt.NDArray[Any]:
-    """An array of memory that `owner` keeps. The keywords are those of `__array_interface__`."""
-    base = types.SimpleNamespace(owner=owner, __array_interface__={"version": 3, **interface})
-    return np.asarray(base)
+class _Exported:
+    """The base of an array. The capsule releases the tensor when this is collected."""
+
+    def __init__(self, capsule: object, interface: dict[str, Any]) -> None:
+        self.capsule = capsule
+        self.__array_interface__ = interface
 
 
 def is_tensor(given: object) -> bool:
@@ -60,12 +61,15 @@ def view(tensor: Any) -> npt.NDArray[Any]:
         raise TypeError(f"the tensor has dtype {tensor.dtype}, which no table has")
     shape, strides, size = tuple(layout["shape"]), layout["strides"], bits // 8
     typestr = f"={_KINDS.get(code, 'u')}{size}"
-    strides = strides and tuple(stride * size for stride in strides) or None
-    if 0 in shape:  # a tensor without elements may have no address
-        array = np.empty(shape, typestr)
-    else:
-        data = layout["address"], False
-        array = borrow(capsule, data=data, shape=shape, strides=strides, typestr=typestr)
+    interface = {
+        "version": 3,
+        "data": (layout["address"], False),
+        "shape": shape,
+        "strides": strides and tuple(stride * size for stride in strides) or None,
+        "typestr": typestr,
+    }
+    # A tensor without elements may have no address.
+    array = np.empty(shape, typestr) if 0 in shape else np.asarray(_Exported(capsule, interface))
     if code in _NARROW_FLOATS:
         import ml_dtypes
 

@@ -35,6 +35,19 @@ class _Rows(np.ndarray):
         return (1, 0)
 
 
+class _Shard:
+    """The base of a shard's array, which keeps the mapping."""
+
+    def __init__(self, mapping: _mneme.Mapping, address: int, shape: tuple[int, int]) -> None:
+        self.mapping = mapping
+        self.__array_interface__ = {
+            "version": 3,
+            "data": (address, True),
+            "shape": shape,
+            "typestr": "|u1",
+        }
+
+
 class View:
     """One version of a sealed dense table, without a copy: `Table.view` makes one.
 
@@ -81,8 +94,7 @@ class View:
         dtype, stride = arrays.row_dtype(self.planes), self.stride_bytes
         whole: Any = b""
         if address is not None:
-            data = address, True  # read-only
-            whole = dlpack.borrow(mapping, data=data, shape=(rows, stride), typestr="|u1")
+            whole = np.asarray(_Shard(mapping, address, (rows, stride)))
         if dtype.fields is not None:
             return _Rows((rows,), dtype, whole, 0, (stride,))
         width = sum(width for _, _, width in self.planes)
