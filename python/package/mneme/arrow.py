@@ -61,7 +61,8 @@ def schema_of(table: Table) -> Any:
     fields = [("keys", pa.string() if table.key_type == "string" else integers)]
     for plane in arrays.pulled_planes(described):
         if plane["name"] == "keys":
-            raise arrays.invalid("the plane 'keys' has the name of the key column", table.name)
+            line = "a plane named 'keys' would collide with the key column"
+            raise arrays.invalid(line, table.name)
         element = {"i8": pa.int8(), "u8": pa.uint8()}.get(plane["dtype"], pa.float32())
         width = plane["width"]
         fields.append((plane["name"], element if width == 1 else pa.list_(element, width)))
@@ -82,7 +83,7 @@ def check_columns(name: str, definition: Optional[str], wanted: dict[str, Any]) 
         given = json.loads(definition or "")["meaning"]["columns"]
     own = wanted["columns"]
     if not wanted["values"] and given != own and sorted(given) == sorted(own):
-        line = f"table '{name}' has the columns {own}, and these rows {given}"
+        line = f"table '{name}' has the columns {own}, but these rows have {given}"
         raise arrays.invalid(f"{line}: give values= to accept their order", name)
 
 
