@@ -78,7 +78,7 @@ mod tests {
 
     /// Every item before the failure was begun, and few after it.
     #[test]
-    fn no_item_is_started_after_a_failure() {
+    fn a_failure_ends_the_work_early() {
         let begun = AtomicUsize::new(0);
         let failed = parallel_map(0..1_000_000, |n| {
             begun.fetch_add(1, Ordering::Relaxed);

@@ -158,7 +158,7 @@ impl Replies {
 
     fn full(&self) -> Refusal {
         let why = format!(
-            "{} B of answers wait for slow readers, and the node's limit is {} B: try again",
+            "{} B of answers wait for slow readers, and the limit is {} B: try again",
             self.used_bytes(),
             self.limit_bytes.load(Ordering::Relaxed)
         );

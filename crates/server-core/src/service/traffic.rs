@@ -204,7 +204,11 @@ impl Service {
                     let shows_links =
                         |client: &Principal| own.role == Role::Admin || *client == own;
                     let shows_rates = |client: &Principal, id| {
-                        *client == own && is_shown(id) || granted(id, Level::Admin).is_some()
+                        if *client == own {
+                            is_shown(id)
+                        } else {
+                            granted(id, Level::Admin).is_some()
+                        }
                     };
                     NodeResponse::Clients(engine.traffic.clients(shows_links, shows_rates))
                 }
