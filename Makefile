@@ -136,7 +136,7 @@ vm: ## Test RDMA and CXL in emulated guests (downloads Debian packages and libcl
 
 # The short form of `make vm`: rows by RDMA, on a CXL device, and on one that two hosts share.
 test-guests:
-	$(MAKE) vm ONLY="rows_are_served_and_trained_over_rdma bulk_rows_come_back another_host_reads"
+	$(MAKE) vm ONLY="rows_are_served_and_trained_over_rdma bulk_rows_come_back another_host_maps"
 
 # Histories and scenarios of whole clusters, and histories of one replica set.
 test-simulation:
