@@ -147,7 +147,7 @@ fn a_folder_with_a_wrong_setting_is_refused_and_the_setting_is_named() {
     }
     for (changes, says) in [
         (json!({"engram_layer_ids": []}), "no n-gram rows"),
-        (json!({"engram_layer_ids": [2, 2]}), "layer 2 stands twice"),
+        (json!({"engram_layer_ids": [2, 2]}), "layer 2 appears twice"),
         (json!({"engram_layer_ids": [2, 15]}), "not for [2, 15]"),
         (json!({"engram_num_embeddings": [420]}), "need [420, 508]"),
         (json!({"engram_num_embeddings": [420, 509]}), "says 509"),

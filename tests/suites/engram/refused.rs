@@ -116,7 +116,7 @@ fn wrong_parameters_are_named() {
     );
     create(
         "--vocab 9 --heads 2 --sizes 100 --layers 1,1 --pad 0",
-        &["layer 1 stands twice"],
+        &["layer 1 appears twice"],
     );
     create(
         "--vocab 9 --heads 2 --sizes 9 --orders 2,3 --layers 1 --pad 0",
