@@ -1,8 +1,7 @@
 //! Keys of either type, from arguments and files.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use clap::Args;
 use mneme_cli_core::key_files;
 use mneme_client::KeyType;
 
@@ -10,22 +9,6 @@ use super::parse_keys;
 use crate::failure::Usage;
 use crate::files::{RowKeys, is_padded, padded_warning};
 use crate::output::warn;
-
-// A doc comment would replace the help text of the command that has these options.
-#[derive(Debug, Default, Args)]
-pub(super) struct KeyArgs {
-    /// Keys (row ids of a dense table) or string ids, joined by commas.
-    #[arg(
-        long,
-        value_name = "K,K...",
-        allow_hyphen_values = true,
-        required_unless_present = "keys_file"
-    )]
-    pub(super) keys: Option<String>,
-    /// A file of keys instead: text with one on each line, an npy array, or a column of ids.
-    #[arg(long, value_name = "FILE", conflicts_with = "keys")]
-    pub(super) keys_file: Option<PathBuf>,
-}
 
 /// The keys of a file for an import, which itself warns of blanks around ids.
 pub(super) fn to_import(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys> {

@@ -17,13 +17,22 @@ use super::staleness::StalenessArgs;
 use super::{MissingPolicy, Session, keys};
 use crate::output::columns;
 
-/// Read rows. A repeated key is answered each time.
+/// Read rows.
 #[derive(Debug, Args)]
 pub struct PullArgs {
     /// The table.
     name: String,
-    #[command(flatten)]
-    given: keys::KeyArgs,
+    /// Keys (row ids of a dense table), joined by commas; a repeated key is answered each time.
+    #[arg(
+        long,
+        value_name = "K,K...",
+        allow_hyphen_values = true,
+        required_unless_present = "keys_file"
+    )]
+    keys: Option<String>,
+    /// A file of keys instead: text with one on each line, an npy array, or a column of ids.
+    #[arg(long, value_name = "FILE", conflicts_with = "keys")]
+    keys_file: Option<PathBuf>,
     /// Write keys and rows to a file, in request order: .npz, .safetensors, .npy or .parquet.
     #[arg(long, value_name = "FILE", conflicts_with = "bits")]
     out: Option<PathBuf>,
@@ -96,9 +105,9 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
         );
     }
     let spec = table.spec();
-    let keys = match &args.given.keys_file {
+    let keys = match &args.keys_file {
         Some(path) => keys::of_file(path, spec.key_type)?,
-        None => keys::of_argument(args.given.keys.as_deref(), spec.key_type)?,
+        None => keys::of_argument(args.keys.as_deref(), spec.key_type)?,
     };
     if !args.offsets.is_empty() {
         let schema = RowSchema::single(Dtype::F32, spec.schema.dim());
@@ -242,7 +251,8 @@ mod tests {
             .collect();
         let mut args = PullArgs {
             name: "t".into(),
-            given: keys::KeyArgs::default(),
+            keys: None,
+            keys_file: None,
             out: None,
             missing: MissingPolicy::Default,
             state: true,

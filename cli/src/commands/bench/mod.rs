@@ -5,7 +5,7 @@ mod connect;
 
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use mneme_cli_core::bench::{Job, Work};
 use mneme_cli_core::{Distribution, Figures, KeySpace};
@@ -156,7 +156,8 @@ pub fn run(args: &BenchArgs, session: &Session) -> anyhow::Result<()> {
     let times = &measured.times;
     let path = measured.path;
     let figures = Figures::of(times, measured.errors, batch, value_bytes, job.time, path);
-    session.print(&figures, || figures.text())?;
+    let printed = session.print(&figures, || figures.text());
+    printed.context("printing")?;
     if let Some(error) = &measured.error {
         let calls = of(measured.errors, "call");
         bail!("{calls} failed, the first one: {error}");

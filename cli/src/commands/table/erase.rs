@@ -1,5 +1,7 @@
 //! `mneme table erase`: remove rows from tables and all their versions.
 
+use std::path::PathBuf;
+
 use anyhow::bail;
 use clap::Args;
 use mneme_admin::Erase;
@@ -20,8 +22,17 @@ pub struct EraseArgs {
     /// in all versions of a bundle.
     #[arg(required = true, value_name = "TABLE")]
     tables: Vec<String>,
-    #[command(flatten)]
-    given: keys::KeyArgs,
+    /// The keys or string ids, separated by commas.
+    #[arg(
+        long,
+        value_name = "K,..",
+        allow_hyphen_values = true,
+        required_unless_present = "keys_file"
+    )]
+    keys: Option<String>,
+    /// A file of keys instead: text with one on each line, an npy array, or a column of ids.
+    #[arg(long, value_name = "FILE", conflicts_with = "keys")]
+    keys_file: Option<PathBuf>,
     /// Hash the string ids to get the keys, as torch's `attach` does.
     #[arg(long)]
     hash_ids: bool,
@@ -46,12 +57,12 @@ pub(super) fn run(args: &EraseArgs, session: &Session) -> anyhow::Result<()> {
         Ok(Usage(why)) => Usage(format!("{why}; for hashed string ids, give --hash-ids")).into(),
         Err(error) => error,
     };
-    let erase = erase.keys(match &args.given.keys_file {
+    let erase = erase.keys(match &args.keys_file {
         Some(path) => match key_files::of_file(path, key_type)? {
             (keys, None) => keys,
             (_, Some(guess)) => bail!("{guess}"),
         },
-        None => keys::of_argument(args.given.keys.as_deref(), key_type).map_err(with_hint)?,
+        None => keys::of_argument(args.keys.as_deref(), key_type).map_err(with_hint)?,
     });
     let erased = interruptible(session, |show| erase.run_with(&client, show))?;
     client.close();

@@ -4,19 +4,17 @@ use std::num::NonZeroU32;
 
 use clap::Args;
 use mneme_admin::{Publish, Published};
-use mneme_proto::schema::TierChoice;
+use mneme_proto::quantization::Quantization;
+use mneme_proto::schema::{Dtype, TierChoice};
 use serde::Serialize;
 
 use super::Outcome;
 use crate::commands::Session;
 use crate::commands::progress::interruptible;
-use crate::commands::version::VersionArgs;
 
 /// Publish a version, at once for all readers: the staged one of `import --no-publish`, or a new
 /// one with the rows of another table.
 #[derive(Debug, Args)]
-#[command(mut_arg("cast", |cast| cast.requires("from")))]
-#[command(mut_arg("quantize", |quantize| quantize.requires("from")))]
 pub struct PublishArgs {
     /// The table. With --from it is created if it does not exist.
     name: String,
@@ -28,8 +26,18 @@ pub struct PublishArgs {
     /// process. Each shard is then copied as of a single moment.
     #[arg(long, value_name = "REPOSITORY", requires = "from")]
     through: Option<String>,
-    #[command(flatten)]
-    version: VersionArgs,
+    /// Round the rows to this dtype: f32, f16, bf16, f8e4m3 or f8e5m2.
+    #[arg(long, value_name = "DTYPE", requires = "from")]
+    cast: Option<Dtype>,
+    /// Store each value in 8 or 4 bits, with a scale and a bias for each row, and print the error.
+    /// All versions of a table have the same quantization.
+    #[arg(
+        long,
+        value_name = "int8|int4",
+        requires = "from",
+        conflicts_with = "cast"
+    )]
+    quantize: Option<Quantization>,
     /// The tier of a table that is created [default: that of --from]. One that exists must have it.
     #[arg(long, value_name = "dram|cxl|disk|auto", requires = "from")]
     tier: Option<TierChoice>,
@@ -39,6 +47,12 @@ pub struct PublishArgs {
     /// First release the version that is kept for a rollback, to make room.
     #[arg(long, requires = "from")]
     replace_previous: bool,
+    /// Refuse a version with fewer rows.
+    #[arg(long, value_name = "N")]
+    min_rows: Option<u64>,
+    /// Publish only if the table has this version at that moment; 0 stands for none.
+    #[arg(long, value_name = "N")]
+    if_version: Option<u64>,
     /// Shards of a table that is created, a power of two [default: those of --from if it is mutable
     /// and hashed, else by its size].
     #[arg(long, value_name = "S", requires = "from")]
@@ -57,11 +71,10 @@ struct Report<'a> {
 
 /// Runs the command.
 pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
-    let min_rows = args.version.min_rows.unwrap_or(0);
+    let min_rows = args.min_rows.unwrap_or(0);
     let Some(source) = &args.from else {
         let (client, table) = session.table(&args.name)?;
-        let report =
-            table.publish_if(args.version.if_version, min_rows, session.step_deadline())?;
+        let report = table.publish_if(args.if_version, min_rows, session.step_deadline())?;
         client.close();
         let outcome = Outcome {
             warnings: &report.warnings,
@@ -71,14 +84,14 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
     };
     let publish = Publish::new(&args.name, source)
         .through(args.through.clone())
-        .cast(args.version.cast)
+        .cast(args.cast)
         .min_rows(min_rows)
-        .if_version(args.version.if_version)
+        .if_version(args.if_version)
         .shards(args.shards)
         .no_publish(args.no_publish)
         .tier(args.tier)
         .nodes(args.nodes)
-        .quantize(args.version.quantize)
+        .quantize(args.quantize)
         .replace_previous(args.replace_previous)
         .deadline(session.deadline);
     let published = &session
