@@ -27,7 +27,7 @@ use crate::limits::{
 };
 use crate::options::PlaneColumn;
 use crate::row_keys::integer;
-use crate::rows::{Body, CATCH_UP, KeySource, Keys, ROW_SEED, Selection, VALUES, width_of};
+use crate::rows::{Body, CATCH_UP, Keys, ROW_SEED, Selection, VALUES, width_of};
 use crate::{Column, FileError, Form, ReadOptions, RowFile, Spool, state};
 
 /// What a parquet file inherits from the folder that it is a part of.
