@@ -173,7 +173,7 @@ fn unusable_pools_are_refused_at_the_start() {
         ),
         (
             format!("file:{},size=9000TiB", data.path().display()),
-            ["its file system has", "asked"],
+            ["its file system has", "requested"],
         ),
         ("file:/dev/shm/mneme,size=1KiB".into(), ["at least", "1024"]),
         (

@@ -211,11 +211,7 @@ pub enum HandshakeFault {
 fn expiry(not_after: Option<SystemTime>) -> String {
     match not_after {
         Some(at) => format!("expired on {}: issue a new one", utc(at)),
-        None => {
-            "is not yet valid, or has expired, by the peer's clock: correct the clocks of both \
-             hosts"
-                .into()
-        }
+        None => "is not valid at the peer's current time: correct the clocks of both hosts".into(),
     }
 }
 

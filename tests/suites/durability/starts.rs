@@ -70,7 +70,7 @@ fn an_older_copy_of_a_directory_is_not_served() {
     replace(&folder, &older);
     fleet.start_again(0).line("ready");
     let error = values(&fleet, "t", &KEYS).expect_err("older").to_string();
-    assert_contains!(error, "older", "table recover default/t");
+    assert_contains!(error, "outdated copy", "table recover default/t");
     fleet.refused("pull cache --keys 1", &["lost"]);
     assert_rows(&fleet, "unchanged", 5.0);
     fleet.stop(0);

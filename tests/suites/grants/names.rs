@@ -97,7 +97,10 @@ fn moves_and_obstacles_tell_tables_of_one_name_apart() {
     let shown = fleet.mneme().ok("cluster show").stdout;
     assert_contains!(shown, "red/items");
     // A wait for a table of another tenant sees that table's moves.
-    fleet.refused("table compact red/items --wait", &["'red/items' waits"]);
+    fleet.refused(
+        "table compact red/items --wait",
+        &["'red/items' are blocked"],
+    );
 }
 
 #[test]

@@ -254,7 +254,7 @@ fn a_replacement_by_far_fewer_mutable_rows_warns() {
         "import t t.npz --replace --dry-run",
         "import t t.npz --replace",
     ] {
-        assert_contains!(fleet.ok(line)["warnings"], "100 rows and had 1,000");
+        assert_contains!(fleet.ok(line)["warnings"], "100 rows, and had 1,000");
     }
 }
 

@@ -239,7 +239,12 @@ fn a_damaged_snapshot_does_not_take_the_place_of_an_intact_one() {
     std::fs::remove_file(folder.path().join(file)).unwrap();
     let removed = prune(&store, 1).unwrap();
     assert_eq!(removed.removed, ["s1"]);
-    assert!(removed.warning.unwrap().contains("'s3' stays"));
+    assert!(
+        removed
+            .warning
+            .unwrap()
+            .contains("'s3' failed to verify, so it stays")
+    );
     assert_eq!(read(&store, 2).unwrap(), rows(0..40, 2));
     take(&store, 4, None, &changed()).unwrap();
     assert_eq!(prune(&store, 1).unwrap().removed, ["s2", "s3"]);
