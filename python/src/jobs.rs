@@ -269,7 +269,7 @@ impl Job {
 
     fn running(&self, py: Python<'_>) -> PyResult<&Running> {
         self.own.get().ok_or_else(|| {
-            let line = "the call was begun before a fork, and belongs to the parent process";
+            let line = "the call belongs to the parent of this forked process";
             errors::plain(py, "MnemeError", line)
         })
     }

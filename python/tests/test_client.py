@@ -193,7 +193,7 @@ def test_an_added_node_is_killed_and_comes_back_with_its_rows(tmp_path: pathlib.
         table.push(range(100), np.ones((100, 1)), "assign")
         assert client.start_node("second") is node
         for name, why in (
-            ("node-1", "kept"),
+            ("node-1", "reserved"),
             ("../up", "letter"),
             ("-x", "letter"),
             ("y" * 64, "31"),

@@ -94,7 +94,7 @@ def test_frames_of_pandas_have_an_index(cluster: mneme.Embedded, name: str) -> N
     twice = pd.concat([frame, frame])
     with pytest.raises(mneme.InvalidError, match="key 4 occurs several times"):
         table.import_dataframe(twice)
-    with pytest.raises(TypeError, match="list: a DataFrame"):
+    with pytest.raises(TypeError, match="type list: give a DataFrame"):
         table.import_dataframe([1, 2])
 
 

@@ -220,7 +220,7 @@ def out_array(out: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: 
 def refuse_out(out: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: str) -> Exception:
     """Why a pull cannot write to `out`."""
     if not isinstance(out, np.ndarray):
-        return TypeError(f"out is {type(out).__name__}: give a numpy array or a tensor")
+        return TypeError(f"out has type {type(out).__name__}: give a numpy array or a tensor")
     if out.dtype not in (dtype, np.dtype(np.float32)) or out.dtype.byteorder == ">":
         return TypeError(f"out has dtype {out.dtype}, table '{table}' gives {_words(dtype)}")
     shape = _shape_of(out.dtype, dtype, shape)

@@ -176,7 +176,7 @@ class Caches:
 
 def _json(layout: Layout) -> str:
     if not isinstance(layout, Mapping):
-        raise TypeError(f"layout is {type(layout).__name__}: give a dict")
+        raise TypeError(f"layout has type {type(layout).__name__}: give a dict")
     return json.dumps(dict(layout), default=words.in_json)
 
 

@@ -134,7 +134,7 @@ def columns_of(frame: Any) -> list[Column]:
         return [Column(*named) for named in zip(frame.column_names, frame.columns)]
     if not hasattr(frame, "columns") or not hasattr(frame, "iloc"):
         wanted = "give a DataFrame of pandas or polars, or an Arrow table"
-        raise TypeError(f"frame is {type(frame).__name__}: {wanted}")
+        raise TypeError(f"frame has type {type(frame).__name__}: {wanted}")
     columns = [Column(str(name), series) for name, series in frame.items()]
     index = frame.index
     for level, name in enumerate(index.names):

@@ -90,7 +90,7 @@ class DeferredJob:
         """The job, or why there will be none. `None` while that is not known."""
         call = self._call
         if call.process != os.getpid():
-            raise MnemeError("the call was begun before a fork, and belongs to the parent process")
+            raise MnemeError("the call belongs to the parent of this forked process")
         if not call.is_settled():
             return None
         if not call.begun.cancelled():

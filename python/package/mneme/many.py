@@ -30,7 +30,9 @@ def pulls(
     if type(keys) is not dict:
         keys = dict(_mapping(keys))
     if not (out is None or isinstance(out, Mapping)):
-        raise TypeError(f"out is {type(out).__name__}: give a dict with an array for each table")
+        raise TypeError(
+            f"out has type {type(out).__name__}: give a dict with an array for each table"
+        )
     outs = None if out is None else _each("out", out, keys, None)
     if not isinstance(missing, str):
         return keys, outs, _each("missing", missing, keys, "default")
@@ -42,7 +44,9 @@ def offsets(
 ) -> list[Optional[list[int]]]:
     """Where the bags of each table begin, if its sums are wanted."""
     if not isinstance(given, Mapping):
-        raise TypeError(f"offsets is {type(given).__name__}: give a dict with those of each table")
+        raise TypeError(
+            f"offsets has type {type(given).__name__}: give a dict with those of each table"
+        )
     found = []
     for table, own in zip(keys, _each("offsets", given, keys, None)):
         if own is not None:
