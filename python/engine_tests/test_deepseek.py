@@ -145,7 +145,7 @@ def test_a_table_of_another_model_is_refused(cluster, engines, model, name, engi
     refused("hash multipliers", table=f"{name}.1")
     if engine == "sglang":
         refused("mneme engram import", options={"load_rows": True})
-        refused("has no .'verify'", options={"verify": True})
+        refused("unknown options .'verify'", options={"verify": True})
 
 
 def test_vllm_refuses_a_model_that_would_not_read_the_table(engines):
