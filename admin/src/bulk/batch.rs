@@ -61,7 +61,7 @@ impl<'a> Keys<'a> {
 
     /// Each key with its string id.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Entry<'a>> {
-        (0..self.len()).map(|at| match self {
+        (0..self.len()).map(move |at| match self {
             Self::Range(ids) => (ids.start + at as u64).into(),
             Self::Integers(keys) => keys[at].into(),
             Self::Strings(ids) => ids[at].into(),
