@@ -237,27 +237,31 @@ fn a_link_that_goes_down_fails_no_call() {
         },
         |peer| {
             let config = peer.receive_cluster();
-            let clients =
-                [PathChoice::Rdma, PathChoice::Auto].map(|path| client(&config, path, "auto"));
+            let paths = [PathChoice::Rdma, PathChoice::Auto];
+            let clients = paths.map(|path| client(&config, path, "auto"));
             let _ = Rows::create(&clients[0], in_memory(dense("t", 10, 4, sgd(1.0))));
             let (tables, mut steps) = (
                 clients.each_ref().map(|client| Rows::open(client, "t")),
                 0.0,
             );
-            // Trains until each client has made one step entirely over RDMA, or entirely without.
+            // Trains until each client has used both frames and READs, or has made a step with
+            // neither. `auto` retries each on its own timer, so they may never share a step.
             let mut train_until = |over_rdma: bool| {
-                for (client, table) in clients.iter().zip(&tables) {
-                    wait_until(SOON, &format!("over RDMA: {over_rdma}"), || {
+                for ((client, table), path) in clients.iter().zip(&tables).zip(paths) {
+                    let first = client.rdma_stats();
+                    wait_until(SOON, &format!("{path:?} over RDMA: {over_rdma}"), || {
                         (0..20).any(|_| {
-                            let before = client.rdma_stats();
+                            let since = if over_rdma {
+                                first
+                            } else {
+                                client.rdma_stats()
+                            };
                             table.gradient(&[1], &[-1.0; 4]);
                             steps += 1.0;
                             assert_eq!(table.pull(&[1]), [steps; 4]);
-                            let after = client.rdma_stats();
-                            [
-                                after.frames > before.frames,
-                                after.rows_read > before.rows_read,
-                            ] == [over_rdma; 2]
+                            let now = client.rdma_stats();
+                            [now.frames > since.frames, now.rows_read > since.rows_read]
+                                == [over_rdma; 2]
                         })
                     });
                 }
