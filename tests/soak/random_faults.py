@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import random
+import shutil
 import sys
 import threading
 import time
@@ -111,6 +112,8 @@ def main() -> None:
     faults, commands = options.faults.split(","), options.commands.split(",")
     if unknown := (set(faults) - set(FAULTS)) | (set(commands) - set(COMMANDS)):
         parser.error(f"unknown: {', '.join(sorted(unknown))}")
+    if missing := [tool for tool in ("ip", "nft", "mkfs.ext4") if not shutil.which(tool)]:
+        sys.exit(f"not found: {', '.join(missing)}: install iproute2, nftables and e2fsprogs")
     with open_rig(options.mneme.resolve(), nodes=4) as rig:
         run = Run(rig, options.seed)
         try:
