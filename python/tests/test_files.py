@@ -47,8 +47,8 @@ def test_refusals_are_the_exceptions_of_the_package(
 ) -> None:
     two = npz(tmp_path, user_id=np.arange(3), item_id=np.arange(3))
     refusals: list[tuple[type[Exception], str, dict[str, Any]]] = [
-        (mneme.InvalidError, "keys NAME, or no_keys", {"create": True}),
-        (mneme.NoTableError, "give create", {}),
+        (mneme.InvalidError, 'keys="NAME", or no_keys=True', {"create": True}),
+        (mneme.NoTableError, "give create=True", {}),
         (mneme.InvalidError, "only one", {"keys": "user_id", "no_keys": True}),
         (mneme.InvalidError, "give seal", {"no_publish": True}),
         (mneme.InvalidError, "dtype", {"dtype": "f12"}),

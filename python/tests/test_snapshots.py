@@ -17,6 +17,15 @@ def trained(cluster: mneme.Client, name: str) -> mneme.Table:
     return table
 
 
+def test_advice_on_renaming_is_valid_python(
+    cluster: mneme.Client, name: str, tmp_path: pathlib.Path
+):
+    snapshots = cluster.snapshots(tmp_path / "two")
+    snapshots.create([trained(cluster, name), trained(cluster, f"{name}-b")])
+    with pytest.raises(mneme.InvalidError, match='tables=, or write rename={"OLD": "z"}'):
+        snapshots.restore(rename="z")
+
+
 def test_training_goes_on_after_begin(cluster: mneme.Client, name: str, tmp_path: pathlib.Path):
     table, snapshots = trained(cluster, name), cluster.snapshots(tmp_path / "checkpoints")
     saved = table.pull(range(120))
@@ -28,7 +37,7 @@ def test_training_goes_on_after_begin(cluster: mneme.Client, name: str, tmp_path
     assert pending.wait() is created
     assert snapshots.create([name], name="step-2", since="latest").written_rows == 30
     assert [found["name"] for found in snapshots.list()] == ["step-1", "step-2"]
-    with pytest.raises(mneme.TableExistsError, match=r"replace.*rename"):
+    with pytest.raises(mneme.TableExistsError, match='replace=True .* rename="NAME"'):
         snapshots.restore("step-1")
     snapshots.restore("step-1", replace=True)
     assert np.array_equal(table.pull(range(120)), saved)

@@ -50,7 +50,7 @@ def test_a_folder_of_float64(cluster: mneme.Embedded, name: str, tmp_path: pathl
     frame = pl.DataFrame({"id": ["a", "b", "c"], "v": [[0.5], [1.5], [2.5]]})
     for number, part in enumerate((frame[:0], frame[:2], frame[2:])):
         part.write_parquet(tmp_path / f"part-{number}.parquet")
-    with pytest.raises(mneme.InvalidError, match="cast f32"):
+    with pytest.raises(mneme.InvalidError, match='cast="f32"'):
         cluster.import_file(name, tmp_path, create=True)
     cluster.import_file(name, tmp_path, create=True, cast=np.float16)
     assert cluster.table(name).pull(["c", "a"]).tolist() == [[2.5], [0.5]]

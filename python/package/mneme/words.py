@@ -23,13 +23,23 @@ _DTYPES = {
     "uint8": "u8",
 }
 
+#: Options without a value, which are `True` in Python.
+_FLAGS = frozenset(
+    "adopt all create delta force grants hash-ids merge mutable no-keys no-publish padded partial "
+    "previous raw raw-index refuse-erased release-mutable replace replace-open replace-previous "
+    "rows-only seal signed-keys skip-bad-rows staged state yes".split()
+)
+
 #: Advice that names a command with options, or an option, and what it is called in Python.
 _ADVICE = re.compile(
     r"`mneme table set [^`]*--max-(?P<limit>rows|bytes) N`"
     r"|(?P<quote>`?)(?:mneme )?import(?P<flags>(?: --(?:seal|no-publish))+)(?P=quote)"
-    r"|(?P<command>`(?:mneme|export) [^`]*`|--(?:data|memory|cert)\b)"  # these stay as they are
-    r"|(?<![^\s(`])--(?P<option>[a-z][a-z-]*)"
-    r"|(?<!')\b(?P<name>max-rows|max-bytes|admit-after|sketch-bytes)\b"
+    # Commands, and the options of a server, stay as they are.
+    r"|(?P<command>`(?:mneme|export) [^`]*`"
+    r"|--(?:data|memory|cert|join|cache-dir|disk-cache|scrub-interval|no-local|no-rdma)\b)"
+    r"|--as OLD=(?P<new>\S+)"
+    r"|(?<![^\s(`])--(?P<option>[a-z][a-z-]*)(?: (?P<value>NAME|FILE[.a-z]*|b?f\d\w*)\b)?"
+    r"|(?<!')\b(?P<name>max-rows|min-rows|max-bytes|admit-after|sketch-bytes)\b"
 )
 
 
@@ -44,12 +54,16 @@ def _in_python(found: re.Match[str]) -> str:
     if found["flags"]:
         flags = [flag.replace("-", "_") for flag in found["flags"].split(" --")[1:]]
         return f"`import_file({', '.join(f'{flag}=True' for flag in flags)})`"
-    if found["option"] == "as":
-        return "rename"
-    if found["option"] == "yes":
-        return "yes=True"
-    if found["option"]:
-        return found["option"].replace("-", "_")
+    if found["new"]:
+        return f'rename={{"OLD": "{found["new"]}"}}'
+    if option := found["option"]:
+        name = {"as": "rename", "table": "tables"}.get(option, option.replace("-", "_"))
+        if found["value"]:
+            return f'{name}="{found["value"]}"'
+        line = found.string
+        if line.endswith("leave ", 0, found.start()) or line.startswith("=", found.end()):
+            return name
+        return f"{name}=True" if option in _FLAGS else f"{name}="
     return found["command"] or found["name"].replace("-", "_")
 
 
