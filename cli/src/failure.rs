@@ -42,8 +42,11 @@ pub fn usage_line(error: &clap::Error) -> String {
         .split_once("\nFor more information")
         .unwrap_or((what, ""));
     // A blank line comes before a tip.
-    let parts: Vec<String> = what.trim_end().split("\n\n").map(one_line).collect();
-    format!("{}; see --help", parts.join("; "))
+    let mut parts: Vec<String> = what.trim_end().split("\n\n").map(one_line).collect();
+    // An unknown long option is a slip, not a name.
+    parts.retain(|part| !part.starts_with("tip: to pass '--"));
+    let zero = "number would be zero for non-zero type";
+    format!("{}; see --help", parts.join("; ")).replace(zero, "it must be at least 1")
 }
 
 fn one_line(text: &str) -> String {
@@ -79,10 +82,11 @@ mod tests {
     fn usage_errors_are_one_line() {
         let command = Command::new("mneme")
             .arg(Arg::new("dim").long("dim").required(true))
+            .arg(Arg::new("name"))
             .arg(
                 Arg::new("n")
                     .long("nodes")
-                    .value_parser(clap::value_parser!(u32)),
+                    .value_parser(clap::value_parser!(std::num::NonZeroU32)),
             );
         for (words, says) in [
             (
@@ -92,6 +96,14 @@ mod tests {
             (
                 &["mneme", "--nodes", "x", "--dim", "1"],
                 "invalid value 'x' for '--nodes <n>': invalid digit found in string; see --help",
+            ),
+            (
+                &["mneme", "--nodes", "0"],
+                "invalid value '0' for '--nodes <n>': it must be at least 1; see --help",
+            ),
+            (
+                &["mneme", "--yes"],
+                "unexpected argument '--yes' found; see --help",
             ),
             (
                 &["mneme", "--dimm", "1"],

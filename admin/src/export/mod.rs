@@ -114,11 +114,15 @@ impl Exported {
             Some(rows) => format!("; lost in bad blocks: {}", of(rows.get(), "row")),
             None => String::new(),
         };
+        let remedy = match (&self.not_kept[..], &self.files[..]) {
+            (["keys"], [_, keys]) => format!("add --keys {}", keys.display()),
+            ([.., "quantization"], _) => "export to .parquet or .safetensors with --raw".into(),
+            _ => "export to .parquet or .safetensors".into(),
+        };
         let not_kept = match self.not_kept.join(", ") {
             none if none.is_empty() => none,
             all => format!(
-                "\n`import --create` of this file alone would lack the table's {all}: a .parquet \
-                 or .safetensors file of `export --raw` has everything"
+                "\n`import --create` of this file alone would lack the table's {all}: {remedy}"
             ),
         };
         format!(

@@ -388,9 +388,14 @@ impl FileRows {
             (TableKind::Dense { .. }, _) if import.seal => self.order_version(import, spec),
             (TableKind::Dense { rows }, Some(_)) => self.check_row_ids(import, spec, rows),
             (TableKind::Dense { rows }, None) if rows != self.file.rows() => mismatch(format!(
-                "{file} has {}, table '{name}' has {rows}: give their row ids with --keys; --seal \
-                 changes that number, and keeps no optimizer state",
-                of(self.file.rows(), "row")
+                "{file} has {}, table '{name}' has {rows}: {}; --seal publishes them as a version \
+                 of their own size, without optimizer state",
+                of(self.file.rows(), "row"),
+                if self.file.rows() < rows {
+                    "give their row ids with --keys"
+                } else {
+                    "import them into a new table"
+                }
             )),
             (TableKind::Hashed, None) if import.no_keys => {
                 self.keys = Some(Spool::of(KeyType::U64, 0..self.file.rows())?);

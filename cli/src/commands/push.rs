@@ -283,7 +283,8 @@ fn payload(args: &PushArgs, keys: usize, spec: &TableSpec) -> anyhow::Result<Vec
     };
     let rows = parse_rows(json, schema).map_err(|why| anyhow!("--values: {why}"))?;
     if rows.len() != keys {
-        bail!("--values has {} rows for {keys} keys", rows.len());
+        let (rows, keys) = (of(rows.len() as u64, "row"), of(keys as u64, "key"));
+        bail!("--values has {rows} for {keys}: give one row for each key");
     }
     Ok(rows.concat())
 }

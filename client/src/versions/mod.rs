@@ -210,7 +210,7 @@ impl Table {
         let previous = previous.ok_or_else(|| {
             self.refused(
                 "it has no version to go back to: there was none, it was released, or a node lacks \
-                 its files or the memory for it",
+                 its files or the memory for it; import the earlier rows again",
             )
         })?;
         self.publish_replicas(previous.generation, previous.replicas, until)

@@ -19,10 +19,10 @@ fn config(cluster: &Cluster) -> ClientConfig {
     }
 }
 
-/// Checks that the error is a plain timeout which does not blame a firewall.
+/// Checks that the error is a plain timeout which suggests no cause.
 fn check(error: &ClientError) {
     assert!(error.is_deadline(), "{error}");
-    assert!(!error.to_string().contains("firewall"), "{error}");
+    assert!(!error.to_string().contains("nobody listens"), "{error}");
 }
 
 async fn open(client: &Client) -> mneme_client::Table {
@@ -106,5 +106,5 @@ async fn a_silent_node_costs_no_more_than_the_deadline() {
     }
     // If the deadline allows a whole connection attempt, the error suggests a cause.
     let error = rows(&table, &[1]).await.expect_err("nobody answers");
-    assert_contains!(error, "nobody listens there");
+    assert_contains!(error, "nobody listens there; start `mneme dev`");
 }

@@ -39,7 +39,7 @@ pub(crate) fn array(source: &Arc<InputFile>, offset: u64, bytes: u64) -> Result<
     let path = &source.path;
     let malformed = |why: String| FileError::malformed(path, "npy", why);
     if bytes < 12 {
-        return Err(malformed(format!("{bytes} B are less than a header")));
+        return Err(malformed(format!("it is empty or cut short, at {bytes} B")));
     }
     let end = header_end(&source.read_array(offset)?).map_err(malformed)?;
     if end > bytes {

@@ -31,7 +31,9 @@ fn header(source: &InputFile) -> Result<Vec<u8>, FileError> {
     let malformed = |why: String| FileError::malformed(&source.path, "safetensors", why);
     let file_bytes = source.bytes;
     if file_bytes < 8 {
-        return Err(malformed(format!("{file_bytes} B are less than a header")));
+        return Err(malformed(format!(
+            "it is empty or cut short, at {file_bytes} B"
+        )));
     }
     let length = u64::from_le_bytes(source.read_array(0)?);
     if length > SAFETENSORS_HEADER_BYTES_MAX || length > file_bytes - 8 {

@@ -15,7 +15,7 @@ use crate::date::utc;
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
     /// A UDP socket could not be opened at this address.
-    #[error("cannot use UDP at {addr}: {source}")]
+    #[error("cannot use UDP at {addr}: {source}{}", socket_remedy(source))]
     Socket {
         /// The address asked for.
         addr: SocketAddr,
@@ -126,13 +126,27 @@ impl NetError {
     }
 }
 
+fn socket_remedy(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::AddrInUse => ": stop the process that uses it, or give another --listen",
+        _ => "",
+    }
+}
+
 /// The message for an address that stayed silent for longer than a handshake takes.
 #[must_use]
 pub fn unanswered(addr: impl fmt::Display) -> String {
-    format!(
-        "UDP to {addr} unanswered: nobody listens there, or a firewall drops UDP between here and \
-         there"
-    )
+    let addr = addr.to_string();
+    let is_loopback = |one: &str| {
+        one.parse()
+            .is_ok_and(|at: SocketAddr| at.ip().is_loopback())
+    };
+    let rest = if addr.split(',').all(is_loopback) {
+        "; start `mneme dev` or the server again"
+    } else {
+        ", or a firewall drops UDP between here and there"
+    };
+    format!("UDP to {addr} unanswered: nobody listens there{rest}")
 }
 
 /// Why a handshake failed.

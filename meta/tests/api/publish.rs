@@ -86,7 +86,7 @@ fn a_version_with_a_base_replaces_no_other_until_it_has_been_published() {
         Outcome::Done { .. }
     );
     let refusal = refusal_of(cluster.publish(table, second.to, second.replicas));
-    assert_contains!(refusal, "another version was published");
+    assert_contains!(refusal, "another version was published or a rollback ran");
 
     // A rollback to the merge is no merge, and the digest lasts as long as its version.
     cluster.import(table, &mut nodes);

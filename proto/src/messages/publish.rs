@@ -147,8 +147,8 @@ pub fn check_published(
     Err(Refusal::conflict(
         format!("table '{}'", spec.full_name()),
         format!(
-            "another version was published, so it has version {found}, not {expected}: make the \
-             new version again"
+            "it has version {found}, not {expected}: if {expected} is the right number, another \
+             version was published or a rollback ran; make the new version again"
         ),
     ))
 }

@@ -74,6 +74,18 @@ fn a_second_dev_on_the_directory_is_refused() {
     dev.mneme().ok("status");
 }
 
+#[test]
+fn a_port_in_use_is_refused_with_the_option_that_changes_it() {
+    let taken = std::net::UdpSocket::bind("127.0.0.1:0").expect("a free port");
+    let address = taken.local_addr().expect("it is bound").to_string();
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let arguments = Dev::arguments(
+        &folder.path().join("new"),
+        &["--listen".into(), address.clone()],
+    );
+    Mneme::new().refused(1, &arguments, &[&address, "another --listen"]);
+}
+
 /// IPv6 in brackets serves a whole push and pull; bare IPv6 is refused as ambiguous.
 #[test]
 fn ipv6_in_brackets_works() {

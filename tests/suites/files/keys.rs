@@ -139,3 +139,13 @@ fn only_the_needed_files_of_a_checkpoint() {
     site.mneme.ok(&[&import[..], &["--no-keys"]].concat());
     assert_eq!(site.values("t", "1"), [json!([20.0])]);
 }
+
+#[test]
+fn an_export_names_its_file_of_keys_as_the_remedy() {
+    let site = Site::start();
+    site.line("table create t --kind hashed --dtype f32 --dim 1");
+    site.line("push t --mode assign --keys 7 --values [[1]]");
+    let said = site.mneme.ok(&["export", "t", &site.text("t.npy")]);
+    let remedy = format!("add --keys {}", site.text("t.keys.npy"));
+    assert!(said.stdout.contains(&remedy), "{said:#?}");
+}

@@ -25,6 +25,17 @@ fn first_elements(table: &Table, keys: &[u64]) -> Result<Vec<f32>, ClientError> 
 }
 
 #[test]
+fn row_ids_are_advised_only_for_a_file_that_fits() {
+    let site = Site::start();
+    site.line("table create t --kind dense --rows 2 --dtype f32 --dim 1");
+    let import = ["import", "t", &site.text("v.npy"), "--replace"];
+    for (rows, advice) in [(1, "with --keys"), (3, "into a new table")] {
+        write_filled_npy(&site.path("v.npy"), &[rows, 1], 1.0);
+        site.mneme.refused(1, &import, &[advice]);
+    }
+}
+
+#[test]
 fn a_version_has_its_own_number_of_rows() {
     let mut site = Site::start();
     publish(&site, 3, &["--create"]);

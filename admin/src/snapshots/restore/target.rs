@@ -337,7 +337,7 @@ impl<'a> Target<'a> {
                     "differs from the snapshot in its {what}: drop it, or restore with {}",
                     match what {
                         "optimizer" | "initializer" | "rounding" | "master copy" =>
-                            "--rows-only, or --as another name",
+                            "--rows-only, or --as NAME",
                         _ => "--as NAME",
                     }
                 ),
