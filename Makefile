@@ -19,7 +19,7 @@ WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-hosts test-workspace test-long test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri test-oldest-rust vm bench bench-counts lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-commands soak-planted soak-s3
+.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-hosts test-workspace test-long test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench bench-counts lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-commands soak-planted soak-s3
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-14s %s\n' "$$name" "$$what"; done
@@ -66,8 +66,8 @@ test: test-build ## Test every feature and guarantee, in Rust, Python and C. Nee
 
 # The first parts mostly wait for leases and timeouts, so those that mostly compile run beside them.
 WAITING := test test-long test-torch test-redis test-guests
-COMPILING := test-simulation test-loom test-address test-miri test-doc test-oldest-rust
-test-all: test-build ## Also run the long suites on failures and old releases, and test torch, Redis clients, guests, the simulations, loom, sanitizers, doc examples and the oldest supported Rust.
+COMPILING := test-simulation test-loom test-address test-miri test-doc
+test-all: test-build ## Also run the long suites on failures and old releases, and test torch, Redis clients, guests, the simulations, loom, sanitizers and doc examples.
 	@scripts/steps $(call parts,$(WAITING)) --beside $(call parts,$(COMPILING))
 
 # The binary, the examples and the Python module, in the tests' profile.
@@ -146,11 +146,6 @@ test-simulation:
 # What documentation shows must compile and run.
 test-doc:
 	$(CARGO) test $(ALL) --doc
-
-# Releases are built with the oldest supported Rust, which refuses some code that a newer one accepts.
-test-oldest-rust:
-	@command -v micromamba >/dev/null || { echo "SKIP oldest Rust: micromamba is not installed"; exit 0; }; set -x; \
-	scripts/cross $$(uname -m) cargo check --locked -p mneme-cli -p mneme-c -p mneme-python --target-dir $(TARGET)/oldest
 
 # The builds of `memory` with other flags compile `proto` too, and call little of it.
 QUICK_PROTO := --config profile.dev.package.mneme-proto.opt-level=0

@@ -139,7 +139,9 @@ CALLGRIND = [
 CALLEE = re.compile(r"^cfn=(.*)\ncalls=(\d+).*\n.*", re.M)
 # A cost line has a position, instructions and system calls. Zeros at its end are left out.
 COST = re.compile(r"^[-+*\d]+ (\d+) ?(\d*)", re.M)
-ALLOCATOR = re.compile(r"(mi_)?([mcz]alloc|realloc|(posix_)?memalign|aligned_alloc)(_aligned)?\b")
+ALLOCATOR = re.compile(
+    r"(mi_w?)?([mcz]alloc|realloc|(posix_)?memalign|aligned_alloc)(_aligned|_small)?\b"
+)
 # Valgrind has no vDSO, so these enter the kernel only there.
 VDSO = re.compile(r"clock_gettime|sched_getcpu")
 # This tells a node's serving thread from those that run timers and heartbeats.

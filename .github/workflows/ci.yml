@@ -30,7 +30,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     # The tests run as root, and make network namespaces and mounts.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size 4g
     steps:
       - uses: actions/checkout@v5
@@ -84,6 +84,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: make release IMAGE_REPOSITORY="ghcr.io/${GITHUB_REPOSITORY,,}"
       - uses: actions/upload-artifact@v7
         with:

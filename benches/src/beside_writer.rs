@@ -133,11 +133,15 @@ fn pull(
         let call = Instant::now();
         table.pull_into(&keys, &mut out, &mut statuses, &options)?;
         pulling += call.elapsed();
-        for ((key, row), status) in keys.iter().zip(out.chunks_exact(DIM * 4)).zip(&statuses) {
+        for ((key, row), status) in keys
+            .iter()
+            .zip(out.as_chunks::<{ DIM * 4 }>().0)
+            .zip(&statuses)
+        {
             ensure!(*status == Status::Found, "key {key} is {status:?}");
             let first = row.first_chunk::<4>().context("a row has elements")?;
             ensure!(
-                row.chunks_exact(4).all(|value| value == first),
+                row.as_chunks::<4>().0.iter().all(|value| value == first),
                 "the row of key {key} is torn: {row:?}"
             );
         }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_distr::{Distribution, Zipf};
 
 use crate::limits::KEYS_DRAWN;

@@ -32,13 +32,13 @@ pub fn watch_forks() -> Result {
     reseed_after_fork(FORKS.load(Ordering::Relaxed))
 }
 
-/// Reseeds the random generators, or forked siblings would choose equal connection and request ids.
+/// Reseeds the random generator, or forked siblings would choose equal connection and request ids.
 fn reseed_after_fork(forks: u64) -> Result {
     thread_local! {
         static SEEDED_AT: Cell<u64> = const { Cell::new(0) };
     }
     if SEEDED_AT.get() != forks {
-        if rand::rng().reseed().is_err() || rand_of_quinn::rng().reseed().is_err() {
+        if rand::rng().reseed().is_err() {
             return Err(Error::other("cannot get random numbers from the system"));
         }
         SEEDED_AT.set(forks);

@@ -43,7 +43,7 @@ fn run() -> Result<(), ClientError> {
         took_us.push(begun.elapsed().as_secs_f64() * 1e6);
 
         let ids = engram.row_ids(&step, None)?;
-        for (id, row) in ids.iter().zip(rows.chunks_exact(ROW_BYTES)) {
+        for (id, row) in ids.iter().zip(rows.as_chunks::<ROW_BYTES>().0) {
             assert_eq!(row[..8], id.to_le_bytes(), "the row that was asked for");
         }
     }

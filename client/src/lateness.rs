@@ -150,7 +150,7 @@ impl Overload {
         let is_longer = within_ns / 2 > self.probe_within_ns.load(Ordering::Relaxed);
         let is_due = |due_ns| is_watched && (due_ns <= now_ns || is_longer);
         let probe = |due_ns| is_due(due_ns).then_some(now_ns + PROBED_EVERY_NS);
-        let taken = (self.probe_ns).fetch_update(Ordering::Relaxed, Ordering::Relaxed, probe);
+        let taken = (self.probe_ns).try_update(Ordering::Relaxed, Ordering::Relaxed, probe);
         if taken.is_ok() {
             self.probe_within_ns.store(within_ns, Ordering::Relaxed);
         }

@@ -51,7 +51,7 @@ impl Term {
     /// Sets a new expiry, unless a check has already found the lease expired.
     fn extend(&self, until_ns: u64) {
         let extended = |before_ns: u64| (before_ns != 0).then_some(until_ns);
-        let _ = (self.0).fetch_update(Ordering::SeqCst, Ordering::SeqCst, extended);
+        let _ = (self.0).try_update(Ordering::SeqCst, Ordering::SeqCst, extended);
     }
 
     fn set(&self, until_ns: u64) {

@@ -30,7 +30,7 @@ pub fn watch_forks() -> PyResult<()> {
     }
 }
 
-/// Reseeds this thread's random number generators after a fork. Otherwise the children of one
+/// Reseeds this thread's random number generator after a fork. Otherwise the children of one
 /// parent would choose the same connection and request ids, and peers would confuse them.
 ///
 /// # Errors
@@ -38,10 +38,8 @@ pub fn watch_forks() -> PyResult<()> {
 #[pyfunction]
 pub fn reseed() -> PyResult<()> {
     crate::callbacks::forget_other_threads();
-    let ours = rand::rng().reseed().map_err(|e| e.to_string());
-    // The QUIC library has its own generator.
-    let theirs = rand_of_quinn::rng().reseed().map_err(|e| e.to_string());
-    ours.and(theirs).map_err(PyOSError::new_err)
+    let reseeded = rand::rng().reseed();
+    reseeded.map_err(|error| PyOSError::new_err(error.to_string()))
 }
 
 /// A value that belongs to the process which created it. A forked child can neither access nor drop

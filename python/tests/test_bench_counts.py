@@ -47,6 +47,12 @@ def test_nested_allocations_and_reads_of_the_clock_are_left_out(counts) -> None:
     assert counts.total(counts.parse([PROFILE]).values()) == (143, 3, 2)
 
 
+@pytest.mark.parametrize("name", ["mi_wmalloc_small", "mi_wzalloc_small"])
+def test_small_allocations_of_mimalloc_are_counted(counts, name) -> None:
+    functions = counts.parse([PROFILE.replace("mi_realloc_aligned", name)])
+    assert functions["pull"].allocations == 2
+
+
 def test_functions_are_ranked_by_their_own_costs_in_all_threads(counts, capsys) -> None:
     batch = counts.parse([PROFILE, PROFILE.replace("fn=pull", "fn=pull'2")])
     counts.print_functions("case", [batch, batch], 2)

@@ -55,7 +55,7 @@ impl ServerCertVerifier for AnyServer {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ring::default_provider()
+        provider()
             .signature_verification_algorithms
             .supported_schemes()
     }
@@ -85,8 +85,14 @@ pub fn tls_client(
 /// If the files cannot be used.
 #[must_use]
 pub fn client(dir: Option<&Path>, alpn: &[u8]) -> quinn::ClientConfig {
-    let config = tls_client(dir, alpn, ring::default_provider());
+    let config = tls_client(dir, alpn, provider());
     quinn::ClientConfig::new(Arc::new(
         QuicClientConfig::try_from(config).expect("AES-128 is there"),
     ))
+}
+
+/// The cryptography of ring, with all its cipher suites.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange")]
+pub fn provider() -> CryptoProvider {
+    ring::default_provider()
 }

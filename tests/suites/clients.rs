@@ -7,7 +7,7 @@ use mneme_tests::process::{Process, program};
 use mneme_tests::rows::{Rows, hashed, with_shards};
 use mneme_tests::wait::wait_until;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// How many file descriptors (sockets and epoll instances) a process may gain during a test.
 const DESCRIPTORS_MORE: usize = 5;

@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use mneme_tests::limits::{env_number, short_or_soak};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Mutated inputs of each target, with `MNEME_SOAK=1`.
 const RUNS: u64 = 1500;

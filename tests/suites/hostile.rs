@@ -12,7 +12,7 @@ use mneme_tests::raw::{self, Exchange};
 use mneme_tests::rows::{Rows, hashed};
 use mneme_tests::{Fleet, Mneme, Trio};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// What resident memory may grow by: allocator slack, not anything that was claimed.
 const GROWTH_BYTES_MAX: u64 = 16 << 20;

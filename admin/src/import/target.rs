@@ -56,7 +56,7 @@ pub(super) fn fits(
         return Ok(());
     }
     if let Some(keys) = &source.keys {
-        let added = Some(keys).filter(|_| !import.seal && !empties(import, found));
+        let added = (!import.seal && !empties(import, found)).then_some(keys);
         capacity::within_limits(client, &found.spec, rows, added)
             .map_err(|error| error.about(&file))?;
     }

@@ -30,6 +30,7 @@ pub(crate) struct Tls {
 impl Tls {
     pub(crate) fn new() -> Result<Self> {
         let made = rcgen::generate_simple_self_signed(vec!["localhost".into()])?;
+        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
         let provider = Arc::new(CryptoProvider {
             cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
             ..ring::default_provider()

@@ -107,7 +107,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             http: optional_addr(args.http.as_ref()).await?,
             serving: args.serving,
         };
-        let console = optional_addr(Some(&args.console).filter(|_| !args.no_console)).await?;
+        let console = optional_addr((!args.no_console).then_some(&args.console)).await?;
         let terminated = terminated()?;
         tokio::pin!(terminated);
         let cluster = tokio::select! {

@@ -276,7 +276,7 @@ impl Reader {
                 (number, version.committed_ms) == own && tables.eq(ids.iter().copied())
             };
             // After a fault the catalogue waits only while the label is missing.
-            let next = self.next(Some(own).filter(|_| failures == 0)).await;
+            let next = self.next((failures == 0).then_some(own)).await;
             let opened = match next {
                 Ok((number, version)) if is_own(number, &version) => Ok(None),
                 Ok((number, version)) => self.open_latest(number, version).await.map(Some),

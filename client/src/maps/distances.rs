@@ -49,7 +49,7 @@ impl CachedMap {
         let due_ns = &self.distances.due_ns;
         let begin = |due_ns| (due_ns <= now_ns).then_some(RUNNING);
         if due_ns
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, begin)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, begin)
             .is_ok()
         {
             (self.cluster.runtime).spawn(boxed(measure(Arc::downgrade(self))));

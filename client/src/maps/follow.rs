@@ -79,7 +79,7 @@ mod tests {
     use std::collections::BinaryHeap;
 
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::limits::CONNECT_TIMEOUT;

@@ -65,7 +65,7 @@ async fn tolerate(until_ns: Weak<AtomicU64>) {
     let extend = |until_ns: Arc<AtomicU64>| {
         let next = |end_ns| (now_ns() < end_ns).then(next_end_ns);
         until_ns
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, next)
             .is_ok()
     };
     while until_ns.upgrade().is_some_and(extend) {

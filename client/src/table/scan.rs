@@ -323,7 +323,6 @@ impl Scan {
 
     /// The remaining rows as a stream of batches of at most `rows_max` rows. It ends after its
     /// first error.
-    #[must_use]
     #[blocking(skip)]
     pub fn into_stream(self, rows_max: u32) -> BoxStream<'static, Result<ScanRows, ClientError>> {
         let step = move |mut scan: Self| async move {

@@ -98,11 +98,9 @@ impl World {
             CatalogueRequest::GetMap { table } => {
                 self.maps_asked.fetch_add(1, Ordering::SeqCst);
                 let unanswered = |left: u64| left.checked_sub(1);
-                let unanswered = self.maps_unanswered.fetch_update(
-                    Ordering::SeqCst,
-                    Ordering::SeqCst,
-                    unanswered,
-                );
+                let unanswered =
+                    self.maps_unanswered
+                        .try_update(Ordering::SeqCst, Ordering::SeqCst, unanswered);
                 if unanswered.is_ok() {
                     std::future::pending::<()>().await;
                 }

@@ -1,6 +1,6 @@
 //! Keys of a bench: uniform, or Zipf with the hot keys spread over the whole table.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::distr::Distribution as _;
 
 /// Keys to draw from.
@@ -64,7 +64,7 @@ impl std::str::FromStr for Distribution {
 
 impl Distribution {
     /// Draws `count` keys.
-    pub(crate) fn draw(self, space: &KeySpace, count: usize, rng: &mut impl Rng) -> Vec<u64> {
+    pub(crate) fn draw(self, space: &KeySpace, count: usize, rng: &mut impl RngExt) -> Vec<u64> {
         let n = space.len();
         match self {
             Self::Uniform => (0..count)

@@ -86,7 +86,7 @@ impl StateValues<'_> {
 
     fn elements(&self) -> impl Iterator<Item = Element> {
         let dtype = (!self.part.count).then_some(Dtype::F32);
-        let chunks = self.bytes.chunks_exact(4);
+        let chunks = self.bytes.as_chunks::<4>().0.iter();
         chunks.map(move |chunk| Element::new(dtype, chunk, self.bits))
     }
 

@@ -204,7 +204,7 @@ impl Array {
         let mut ids = Spool::new(KeyType::String);
         let mut piece = Vec::new();
         let at_once = (PIECE_BYTES as u64 / bytes).max(1);
-        let letter = |word: &[u8]| char::from_u32(widen(word, false, self.swap) as u32);
+        let letter = |word: &[u8; 4]| char::from_u32(widen(word, false, self.swap) as u32);
         let mut memory_bytes = count.saturating_mul(STRING_KEY_BYTES);
         for first in (0..count).step_by(at_once as usize) {
             self.check_key_memory(memory_bytes)?;
@@ -212,7 +212,7 @@ impl Array {
             self.source.read(&mut piece, self.offset + first * bytes)?;
             for padded in piece.chunks_exact(bytes as usize) {
                 let id: Option<String> = if wide {
-                    padded.chunks_exact(4).map(letter).collect()
+                    padded.as_chunks().0.iter().map(letter).collect()
                 } else {
                     String::from_utf8(padded.to_vec()).ok()
                 };

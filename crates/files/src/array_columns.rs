@@ -214,10 +214,10 @@ impl Decoder for Doubles {
         let mut read = vec![0; out.len() / (8 * row.len()) * stride];
         Part::read_all(&self.parts, self.rows, first, &mut read)?;
         let mut rest = &read[..];
-        for (element, into) in row.iter().cycle().zip(out.chunks_exact_mut(8)) {
+        for (element, into) in row.iter().cycle().zip(out.as_chunks_mut().0) {
             let bytes;
             (bytes, rest) = rest.split_at(bytes_of(*element) as usize);
-            into.copy_from_slice(&number(*element, bytes).to_le_bytes());
+            *into = number(*element, bytes).to_le_bytes();
         }
         Ok(())
     }

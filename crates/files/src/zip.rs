@@ -242,7 +242,7 @@ fn extended(mut fields: [u64; 3], mut extra: &[u8]) -> Option<[u64; 3]> {
         let head = Fields(extra.get(..4)?);
         let body = extra.get(4..4 + usize::from(head.u16(2)))?;
         if head.u16(0) == EXTENSION {
-            let mut words = body.chunks_exact(8).map(|word| Fields(word).u64(0));
+            let mut words = body.as_chunks().0.iter().copied().map(u64::from_le_bytes);
             for field in fields.iter_mut().filter(|field| **field == IN_EXTENSION) {
                 *field = words.next()?;
             }

@@ -148,6 +148,7 @@ fn tls(files: &[File], contents: &[Vec<u8>]) -> Result<Arc<ServerConfig>, String
     }
     let key = PrivateKeyDer::from_pem_slice(&contents[1]);
     let key = key.map_err(|why| unusable(&files[1], why))?;
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -10,7 +10,7 @@ pub fn random<T>() -> T
 where
     StandardUniform: Distribution<T>,
 {
-    if_simulated!(|host| rand::Rng::random(&mut *host.generator()));
+    if_simulated!(|host| rand::RngExt::random(&mut *host.generator()));
     rand::random()
 }
 

@@ -135,7 +135,7 @@ async fn shape(link: &Link, rows: usize, depth: usize, repeats: usize) -> Outcom
                     let mut answer = link
                         .call(FrameKind::Pull, i as u64, parts, deadline)
                         .await?;
-                    for row in out.chunks_exact_mut(ROW_BYTES) {
+                    for row in out.as_chunks_mut::<ROW_BYTES>().0 {
                         answer.body.copy_to_slice(row);
                     }
                     times_us.push(start.elapsed().as_secs_f64() * 1e6);

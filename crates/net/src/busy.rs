@@ -115,7 +115,7 @@ impl BusyPoll {
         self.waits.note_yield(now_ns - own_ns, now_ns);
         if let peers_ns @ 1.. = now_ns - began_ns - own_ns {
             let later = |began: u64| began.checked_add(peers_ns);
-            let _ = (self.waits.began_ns).fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
+            let _ = (self.waits.began_ns).try_update(Ordering::Relaxed, Ordering::Relaxed, later);
         }
         true
     }

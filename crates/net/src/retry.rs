@@ -103,7 +103,7 @@ impl Breaker {
     pub fn resume(&self, now_ns: u64) {
         let if_ended = |until_ns| (1..=now_ns).contains(&until_ns).then_some(0);
         // An error only says that there was nothing to resume.
-        let _ = (self.until_ns).fetch_update(Ordering::Relaxed, Ordering::Relaxed, if_ended);
+        let _ = (self.until_ns).try_update(Ordering::Relaxed, Ordering::Relaxed, if_ended);
     }
 
     /// Records that a path which had failed works, and forgets its failures.

@@ -26,6 +26,7 @@ use crate::versions::alpn_protocols;
 /// as strong as the P-256 certificates).
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
         let mut provider = ring::default_provider();
         provider.cipher_suites = vec![
             ring::cipher_suite::TLS13_AES_128_GCM_SHA256,

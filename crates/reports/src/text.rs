@@ -56,7 +56,7 @@ pub fn fields<'a>(fields: impl IntoIterator<Item = (&'a str, String)>) -> String
 
 /// Lays a table out without lines, and with two spaces between its columns.
 fn render(mut table: Table) -> String {
-    table.load_preset(presets::NOTHING);
+    table.load_style(presets::NOTHING);
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }

@@ -108,6 +108,7 @@ impl Peer {
         TransportError::Odd { member }
     }
 
+    #[expect(clippy::result_large_err, reason = "openraft asks for this error")]
     async fn send_snapshot(
         &self,
         vote: Vote<MemberId>,

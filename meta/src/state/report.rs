@@ -244,11 +244,7 @@ impl ReplicaRecord {
         if !being_made {
             return self.lose(generation);
         }
-        let mut end = why.len().min(FAILURE_BYTES_MAX);
-        while !why.is_char_boundary(end) {
-            end -= 1;
-        }
-        why.truncate(end);
+        why.truncate(why.floor_char_boundary(FAILURE_BYTES_MAX));
         let before = self.failed.replace(why.into());
         if before == self.failed {
             Effect::None

@@ -114,7 +114,8 @@ pub fn write_head(items: impl ExactSizeIterator<Item = Item<usize>>, body: &mut 
     let (head, rest) = body.split_at_mut(head_bytes(items.len()));
     let (count, headers) = head.split_at_mut(size_of::<U32>());
     count.copy_from_slice(&(items.len() as u32).to_le_bytes());
-    for (item, out) in items.zip(headers.chunks_exact_mut(size_of::<ItemHeader>())) {
+    let (headers, _) = headers.as_chunks_mut::<{ size_of::<ItemHeader>() }>();
+    for (item, out) in items.zip(headers) {
         let (kind, bytes) = item.map_or((0, 0), |(kind, bytes)| (kind as u32, bytes as u32));
         let header = ItemHeader {
             kind: kind.into(),

@@ -18,7 +18,7 @@ use mneme_proto::ids::{Epoch, Generation, ShardIndex};
 use mneme_proto::refusal::Refusal;
 use mneme_server::caches::{Directory, Transfer};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 pub const PIECE: usize = 8;
 /// The longest value that comes with an answer.

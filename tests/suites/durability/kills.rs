@@ -10,7 +10,7 @@ use mneme_tests::limits::{env_number, short_or_soak};
 use mneme_tests::rows::{Rows, adagrad, bits, hashed, in_memory, push_within, sgd, with_shards};
 use mneme_tests::{Dev, Fleet, Trio, limits, wait_until};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const CLIENTS: u64 = 4;
 const KEYS_EACH: u64 = 2048;

@@ -6,7 +6,7 @@ use mneme_tests::limits::{SOON, env_number};
 use mneme_tests::{Dev, Fleet, Mneme, wait_until};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::tenants::connect;
 

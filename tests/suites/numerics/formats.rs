@@ -70,7 +70,9 @@ fn stochastic_rounding_is_right_on_average() {
     assert!((mean - 0.999).abs() < 2.7e-5, "{mean}");
     assert!(after.iter().all(|v| [1.0, 0.996_093_75].contains(v)));
     let mixed = after
-        .chunks_exact(8)
+        .as_chunks::<8>()
+        .0
+        .iter()
         .filter(|row| row.iter().any(|v| *v != row[0]));
     assert!(mixed.count() > 7000, "lanes of a row are rounded alike");
     // What is representable stays: a zero gradient changes nothing.

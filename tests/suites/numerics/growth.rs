@@ -37,8 +37,8 @@ fn read_hot(dev: &Fleet, stop: &AtomicBool) -> u64 {
     while !stop.load(Ordering::Relaxed) {
         let (values, statuses) = rows.pull_with(&hot, Missing::Default).expect("a pull");
         assert!(statuses.iter().all(|status| *status == Status::Found));
-        for (key, row) in hot.iter().zip(values.chunks_exact(DIM)) {
-            assert_eq!(row, [*key as f32; DIM]);
+        for (key, row) in hot.iter().zip(values.as_chunks::<DIM>().0) {
+            assert_eq!(*row, [*key as f32; DIM]);
         }
         batches += 1;
     }

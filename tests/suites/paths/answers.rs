@@ -7,7 +7,7 @@ use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableSpec};
 use mneme_tests::rows::{Rows, adagrad, dense, hashed};
 use mneme_tests::{Dev, Fleet};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 type Answer = Result<(Vec<u8>, Vec<Status>), String>;
 

@@ -130,8 +130,8 @@ fn a_killed_node_is_reached_by_tcp_again() {
     let rows = Rows::create(&trio.client_by(PathChoice::Tcp), hashed("t", 1, sgd(1.0)));
     let mut steps = 0.0;
     step(&rows, &mut steps);
-    for node in 0..2 {
-        trio.nodes[node].kill();
+    for node in &mut trio.nodes[..2] {
+        node.kill();
     }
     refusal(&rows, Duration::from_millis(300));
     for node in 0..2 {

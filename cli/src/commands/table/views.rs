@@ -72,7 +72,7 @@ pub(super) fn drop(args: &DropArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
     // The catalogue refuses to drop a protected table, so there is nothing to wait for.
     let may_wait = Views::are_possible(&table) && !table.map().options.protected;
-    let views = Some(Views::OfTable(table.id())).filter(|_| may_wait);
+    let views = may_wait.then(|| Views::OfTable(table.id()));
     if let Some(views) = &views {
         holders::warn(&client, views, args.force)?;
         if !args.force {

@@ -11,7 +11,7 @@ use mneme_proto::map::{ReplicaRole, TableMap, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::error::NodeFault;

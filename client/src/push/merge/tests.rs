@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mneme_proto::schema::{Dtype, Plane, RowSchema, TableKind};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::testing::{map, router, spec};

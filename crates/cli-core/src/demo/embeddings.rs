@@ -9,7 +9,7 @@ use mneme_admin::text::count;
 use mneme_client::PullOptions;
 use mneme_client::blocking::Client;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{Line, Say, Timed};
 

@@ -97,8 +97,8 @@ fn schema() -> RowSchema {
 /// The bytes of a row: a function of its id, so that any row can be checked.
 fn row(id: u64) -> [u8; ROW_BYTES] {
     let mut row = [0; ROW_BYTES];
-    for (at, word) in row.chunks_exact_mut(8).enumerate() {
-        word.copy_from_slice(&mix64(id * 64 + at as u64).to_le_bytes());
+    for (at, word) in row.as_chunks_mut().0.iter_mut().enumerate() {
+        *word = mix64(id * 64 + at as u64).to_le_bytes();
     }
     row
 }
@@ -118,8 +118,8 @@ fn serve(engram: &Engram, tokens: usize, calls: u64) -> anyhow::Result<Timed> {
         pulled.resize(engram.shape(&step, None)?.bytes(), 0);
         timed.call(|| engram.pull_into(&step, None, &mut pulled, None))?;
         let ids = engram.row_ids(&step, None)?;
-        for (&id, got) in ids.iter().zip(pulled.chunks_exact(ROW_BYTES)) {
-            if got != row(id) {
+        for (&id, got) in ids.iter().zip(pulled.as_chunks().0) {
+            if *got != row(id) {
                 bail!("row {id} of table '{TABLE}' is not the row that was loaded");
             }
         }

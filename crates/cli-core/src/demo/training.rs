@@ -11,7 +11,7 @@ use mneme_proto::frame::{Missing, PushMode};
 use mneme_proto::mix64::mix64;
 use mneme_proto::schema::{Dtype, Initializer, Optimizer, RowSchema, TableKind, TableSpec};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{Line, Say, Timed};
 
@@ -162,7 +162,7 @@ mod tests {
             let mut gradients = vec![0.0; rows.len()];
             losses.push(backward(&pairs, &rows, &mut gradients));
             let mut sums: HashMap<u64, [f32; DIM]> = HashMap::new();
-            for (key, gradient) in keys.iter().zip(gradients.chunks_exact(DIM)) {
+            for (key, gradient) in keys.iter().zip(gradients.as_chunks::<DIM>().0) {
                 let sum = sums.entry(*key).or_default();
                 sum.iter_mut().zip(gradient).for_each(|(s, g)| *s += g);
             }

@@ -194,6 +194,7 @@ fn acceptor(TlsFiles { cert, key }: &TlsFiles) -> Result<TlsAcceptor, ConsoleErr
     let chain = chain.ok_or_else(|| unusable(cert, "holds no certificate in PEM"))?;
     let private = PrivateKeyDer::from_pem_slice(&read(key)?);
     let private = private.map_err(|_| unusable(key, "holds no private key in PEM"))?;
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -267,7 +267,8 @@ fn write_plane<'r>(
             write_values::<FloatType>(to, &values, Some(width))
         }
         Dtype::F16 => {
-            let values = Vec::from_iter(parts.flat_map(|part| part.chunks_exact(2)).map(binary));
+            let halves = parts.flat_map(|part| part.as_chunks::<2>().0);
+            let values = Vec::from_iter(halves.map(|half| binary(half)));
             write_values::<FixedLenByteArrayType>(to, &values, Some(width))
         }
         Dtype::I8 => {

@@ -42,10 +42,7 @@ fn delimiters(path: &Path) -> Result<Vec<u8>, FileError> {
         };
         let has = |mark: &u8| parts.iter().step_by(step).any(|bare| bare.contains(mark));
         let is_delimiter = |mark: &u8| has(mark) && (*mark == b'\t' || !joins_list(&line, *mark));
-        [b'\t', b';', b'|']
-            .into_iter()
-            .find(is_delimiter)
-            .unwrap_or(b',')
+        (*b"\t;|").into_iter().find(is_delimiter).unwrap_or(b',')
     };
     let lines = lines.filter(|line| !line.trim_ascii().is_empty());
     Ok(lines.take(TITLE_LINES_MAX).map(delimiter).collect())
@@ -147,7 +144,7 @@ impl<'a> Sheet<'a> {
             return Err(FileError::unsuitable(path, why).into());
         }
         let header = has_header.then(|| first.clone());
-        let mut start = [Some(first).filter(|_| !has_header), second]
+        let mut start = [(!has_header).then_some(first), second]
             .into_iter()
             .flatten();
         let mut surveys = vec![Survey::default(); width];

@@ -200,18 +200,15 @@ unsafe fn vector_copy(source: *const u8, target: *mut u8, len: usize) {
 #[inline]
 unsafe fn words_out(source: *const u8, out: &mut [u8]) {
     let words = source.cast::<AtomicU64>();
-    let mut chunks = out.chunks_exact_mut(8);
-    let mut at = 0;
-    for chunk in &mut chunks {
+    let (chunks, rest) = out.as_chunks_mut();
+    for (at, chunk) in chunks.iter_mut().enumerate() {
         // SAFETY: word `at` lies within the range that the caller vouches for, and is aligned.
         let word = unsafe { &*words.add(at) }.load(Ordering::Relaxed);
-        chunk.copy_from_slice(&word.to_ne_bytes());
-        at += 1;
+        *chunk = word.to_ne_bytes();
     }
-    let rest = chunks.into_remainder();
     if !rest.is_empty() {
         // SAFETY: the last word lies within the padded range.
-        let word = unsafe { &*words.add(at) }.load(Ordering::Relaxed);
+        let word = unsafe { &*words.add(chunks.len()) }.load(Ordering::Relaxed);
         rest.copy_from_slice(&word.to_ne_bytes()[..rest.len()]);
     }
 }

@@ -329,7 +329,7 @@ impl Pool {
         let limit = self.limit_bytes;
         let more = |used: u64| used.checked_add(asked).filter(|sum| *sum <= limit);
         self.used_bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, more)
             .map_err(|used| PoolError::Full { asked, used, limit })?;
         lock(&self.loan).take_if(|(bytes, _)| *bytes > self.free_bytes());
         Ok(self.counted(asked))

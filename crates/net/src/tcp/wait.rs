@@ -15,7 +15,7 @@ use crate::limits::SOCKETS_PER_WAIT;
 /// If socket `n` can be read, bit `n % 64` of the result is set.
 #[inline]
 pub fn readable<'a>(sockets: impl Iterator<Item = BorrowedFd<'a>>, timeout: Duration) -> u64 {
-    let mut polled = SmallVec::<[_; SOCKETS_PER_WAIT]>::new();
+    let mut polled = SmallVec::<_, SOCKETS_PER_WAIT>::new();
     sockets.for_each(|fd| polled.push(PollFd::from_borrowed_fd(fd, PollFlags::IN)));
     let timeout = Timespec::try_from(timeout).unwrap_or_default();
     // The next read reports what is wrong with a socket.

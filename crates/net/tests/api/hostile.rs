@@ -9,7 +9,7 @@ use mneme_proto::codec;
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::version::{ALPN, WIRE_VERSION};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use zerocopy::IntoBytes;
 
 use crate::support;

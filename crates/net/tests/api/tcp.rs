@@ -231,7 +231,7 @@ async fn rustls_speaks_with_the_record_layer() {
     let node = Node::start();
     let dir = node.authority.identity(Role::Client, "c1").dir().to_owned();
     for (suite, record_bytes) in [(0, None), (1, Some(32)), (2, Some(1000))] {
-        let mut provider = rustls::crypto::ring::default_provider();
+        let mut provider = raw::provider();
         provider.cipher_suites = vec![provider.cipher_suites[suite]];
         let mut config = raw::tls_client(Some(&dir), ALPN, provider);
         config.max_fragment_size = record_bytes;
@@ -363,7 +363,7 @@ async fn unauthenticated_peers_are_refused() {
         assert!(enter(addr, ticket).is_some());
         assert!(enter(addr, ticket).is_none());
         for (dir, alpn) in [(None, ALPN), (Some(&*foreign), ALPN), (Some(&*own), b"h2")] {
-            let config = raw::tls_client(dir, alpn, rustls::crypto::ring::default_provider());
+            let config = raw::tls_client(dir, alpn, raw::provider());
             assert_eq!(read_frame(&mut with_rustls(addr, config)), None);
         }
         let claim = FrameHeader::new(FrameKind::Push, 1, FRAME_BODY_BYTES_MAX);
@@ -402,7 +402,7 @@ async fn bad_frames_end_their_connection() {
         (changed(30, 0), None),
     ] {
         let ticket = node.ticket();
-        let config = raw::tls_client(Some(&dir), ALPN, rustls::crypto::ring::default_provider());
+        let config = raw::tls_client(Some(&dir), ALPN, raw::provider());
         node.raw(move |addr| {
             let mut socket = enter(addr, ticket).unwrap();
             socket.write_all(&bytes).unwrap();

@@ -179,7 +179,7 @@ pub(super) fn answer_piece(
     statuses[keys..].fill(0);
     let outcomes = &mut head[size_of::<PulledHeader>()..];
     let mut end = 0;
-    let groups = view.groups.iter().zip(outcomes.chunks_exact_mut(8));
+    let groups = view.groups.iter().zip(outcomes.as_chunks_mut::<8>().0);
     for (number, (group, slot)) in groups.enumerate() {
         let first = end;
         end += group.keys.get() as usize;

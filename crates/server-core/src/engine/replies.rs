@@ -143,7 +143,7 @@ impl Replies {
         let more = |used| (used == 0 || used + counted <= limit_bytes).then_some(used + counted);
         let reserved = self
             .used_bytes
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, more);
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, more);
         reserved.is_ok().then(|| ReplyPermit {
             of: Arc::clone(self),
             bytes,

@@ -132,7 +132,7 @@ fn admit(table: &Table, sessions: usize) -> Result<(), Refusal> {
     let asked = sessions as u64 * SESSION_BYTES;
     let limit = budget(quota_bytes);
     let more = |used: u64| Some(used + asked).filter(|sum| *sum <= limit);
-    let counted = (quota.session_bytes).fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+    let counted = (quota.session_bytes).try_update(Ordering::Relaxed, Ordering::Relaxed, more);
     counted.map(drop).map_err(|used| Refusal::Limit {
         what: format!(
             "bytes of the push sessions of tenant '{}' on a node (use fewer clients or shards)",

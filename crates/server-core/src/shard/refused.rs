@@ -31,9 +31,7 @@ impl Refused {
     fn new(code: u16, fields: &[&dyn ToString]) -> Self {
         let fields: Vec<String> = fields.iter().map(|field| field.to_string()).collect();
         let mut text = fields.join(&BETWEEN.to_string());
-        let mut ends = (0..=text.len().min(REFUSED_TEXT_BYTES_MAX)).rev();
-        let end = ends.find(|at| text.is_char_boundary(*at));
-        text.truncate(end.unwrap_or(0));
+        text.truncate(text.floor_char_boundary(REFUSED_TEXT_BYTES_MAX));
         Self { code, text }
     }
 

@@ -8,7 +8,7 @@ use mneme_proto::mix64::shard_of_key;
 use mneme_proto::schema::{Dtype, RowSchema, TableSpec};
 use mneme_proto::snapshot::PieceKind;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use std::time::Duration;
 

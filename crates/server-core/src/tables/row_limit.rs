@@ -371,7 +371,7 @@ impl Allowance {
     fn spend(&self, rows: u64) -> bool {
         let left = |credit: u64| credit.checked_sub(rows);
         self.credit
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, left)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, left)
             .is_ok()
     }
 }

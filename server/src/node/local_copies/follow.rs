@@ -109,7 +109,7 @@ impl LocalCopies {
                 return Ok(Applied::Partly(table.into(), adding));
             }
             // The rows stay in service. After a failure, the next map or gradient tries again.
-            work = Some(adding).filter(|_| !prepared.is_state_refused);
+            work = (!prepared.is_state_refused).then_some(adding);
             Arc::make_mut(&mut map).spec.optimizer = Optimizer::None;
             table = self.table_of(&map)?;
         }

@@ -123,7 +123,7 @@ impl Recovery {
     /// record is missing or outdated, the journal's id comes from the catalogue.
     fn source(&self, recorded: Option<JournalRecord>, known: LogPosition) -> Option<JournalId> {
         let is_newer = recorded.is_some_and(|journal| journal.base >= known.index);
-        let reported = Some(JournalId(known.journal)).filter(|_| !is_newer);
+        let reported = (!is_newer).then_some(JournalId(known.journal));
         let mut journals = reported
             .into_iter()
             .chain(recorded.map(|journal| journal.id));

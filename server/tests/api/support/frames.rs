@@ -12,10 +12,8 @@ pub fn bytes(values: &[f32]) -> Vec<u8> {
 
 /// f32 values of bytes.
 pub fn floats(bytes: &[u8]) -> Vec<f32> {
-    bytes
-        .chunks_exact(4)
-        .map(|b| f32::from_le_bytes([b[0], b[1], b[2], b[3]]))
-        .collect()
+    let words = bytes.as_chunks().0.iter();
+    words.map(|word| f32::from_le_bytes(*word)).collect()
 }
 
 /// A pull's body.

@@ -8,7 +8,7 @@ use mneme_client::TcpMode;
 use mneme_net::Role;
 use mneme_server::limits::SESSION_BYTES;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::network::Odds;
 

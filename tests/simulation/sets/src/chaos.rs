@@ -2,7 +2,7 @@
 //! the shard always survives.
 
 use mneme_proto::schema::Durability;
-use rand::Rng;
+use rand::RngExt;
 
 use super::network::Host;
 use super::node::Node;

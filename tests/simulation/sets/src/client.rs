@@ -3,7 +3,7 @@
 
 use mneme_proto::ids::{Epoch, NodeId, SessionId};
 use mneme_proto::refusal::Refusal;
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use super::catalogue::Catalogue;

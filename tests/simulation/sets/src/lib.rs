@@ -39,7 +39,7 @@ use mneme_proto::table_options::TableOptions;
 use mneme_server::shard::rules::TableRules;
 use network::{Host, Message, Network};
 use node::Node;
-use rand::Rng;
+use rand::RngExt;
 use rules::Rules;
 use sickness::Plague;
 

@@ -7,7 +7,7 @@ use mneme_proto::ids::{LogIndex, NodeId};
 use mneme_server::replica::{Append, Replica, Reply, Stage, Verdict};
 use mneme_server::shard::entry::{Entry, EntryId};
 use mneme_server::shard::work::Work;
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use super::files::Files;

@@ -10,7 +10,7 @@ use mneme_proto::schema::Durability;
 use mneme_server::replica::{Replica, Reply, Stage, Verdict};
 use mneme_server::shard::rows::Capacity;
 use mneme_server::shard::{PlainRows, Shard};
-use rand::Rng;
+use rand::RngExt;
 
 use super::files::Files;
 use super::network::{Host, Message};

@@ -10,7 +10,7 @@ use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
 use mneme_server::replica::{Append, Reply};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::STORM_MS;
 use super::client::Push;

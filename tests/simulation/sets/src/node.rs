@@ -18,7 +18,7 @@ use mneme_server::replica::{Append, Fate, Member, Replica, Reply, Stage, Ticket,
 use mneme_server::shard::session::Outcome;
 use mneme_server::shard::work::{PartData, Work};
 use mneme_server::shard::{PlainRows, Shard};
-use rand::Rng;
+use rand::RngExt;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{F32, U64};
 

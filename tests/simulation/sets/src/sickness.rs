@@ -3,7 +3,7 @@
 
 use mneme_proto::health::{NodeHealth, Sickness};
 use mneme_proto::ids::NodeId;
-use rand::Rng;
+use rand::RngExt;
 
 use super::network::Host;
 use super::node::{Node, SimulatedCopy};

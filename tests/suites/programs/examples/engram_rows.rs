@@ -5,6 +5,11 @@
 //! MNEME_CONFIG=data/client.toml cargo run --release -p mneme-client --example engram_rows
 //! ```
 
+#![allow(
+    clippy::chunks_exact_to_as_chunks,
+    reason = "the program stays as it was released"
+)]
+
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::{Client, Table};

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use mneme_host::sync::lock;
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::log::LogError;
 use crate::log::disk::{Disk, DiskFile, Result};
@@ -73,7 +73,7 @@ impl FakeDisk {
     }
 
     /// The disk after a power loss: any subset of the unsynced writes may have survived.
-    pub(super) fn after_power_loss(&self, rng: &mut impl Rng) -> Self {
+    pub(super) fn after_power_loss(&self, rng: &mut impl RngExt) -> Self {
         let (disk, chance) = (self.after_kill(), [0.0, 0.5, 0.9][rng.random_range(0..3)]);
         let mut state = disk.state();
         for file in &mut state.files {

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use mneme_proto::ids::LogIndex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::shard::session::Outcome;

@@ -12,7 +12,7 @@ use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableSpec};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use zerocopy::little_endian::U64;
 
 use crate::limits::SEGMENT_BYTES_MIN;

@@ -1,7 +1,7 @@
 //! Parts of many rows, which are computed in blocks, against parts of one row.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::log::{Member, Push, memory, plain};
 use super::*;

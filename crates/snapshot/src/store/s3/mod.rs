@@ -84,6 +84,7 @@ impl Bucket {
         }
         let key = Key::parse(key).map_err(io::Error::other)?;
         // This fails only if the process has a provider already.
+        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let builder = Settings::of_process().and_then(|all| all.builder(name, is_server_known));
         let client = builder.map_err(io::Error::other)?.build();
