@@ -377,7 +377,7 @@ class Build:
         self.module = self.mneme.with_name("libmneme_python.so")
         # The Python sources are those of its checkout, or a copy by scripts/released_binaries.
         self.package = package or self.mneme.with_name("package")
-        if not self.package.exists() and self.mneme.with_name("deps").exists():
+        if not self.package.exists() and self.mneme.with_name("build").exists():
             self.package = self.mneme.parent / "../../python/package"
 
     def missing(self) -> dict[str, Path]:

@@ -44,11 +44,9 @@ pub fn program(name: &str) -> PathBuf {
 
 fn built(what: &str) -> PathBuf {
     let this = std::env::current_exe().expect("a running program has a path");
-    let beside = this
-        .ancestors()
-        .skip(1)
-        .take(2)
-        .map(|folder| folder.join(what));
+    // A benchmark lies beside the programs, and a test in `build/PACKAGE/HASH/out` below them.
+    let folders = this.ancestors().skip(1).step_by(4).take(2);
+    let beside = folders.map(|folder| folder.join(what));
     let found = beside.clone().find(|path| path.is_file());
     found.unwrap_or_else(|| {
         let tried: Vec<String> = beside.map(|path| path.display().to_string()).collect();
