@@ -30,7 +30,7 @@ notices follow the list. Where a crate offers a choice of licences, all its text
 """
 
 #: Crates without a licence file, and the crate of the same repository that has it.
-SAME_LICENCE = {"alloc-stdlib": "alloc-no-stdlib"}
+SAME_LICENCE = {"alloc-stdlib": "alloc-no-stdlib", "mimalloc": "libmimalloc-sys"}
 
 Crate = dict[str, Any]
 

@@ -115,7 +115,7 @@ def test_a_dry_run_stores_nothing(
 
 def test_positions_beside_text_come_with_a_warning(cluster: mneme.Embedded, name: str) -> None:
     table = cluster.create_table(name, "dense", 1, rows=2)
-    with pytest.warns(UserWarning, match="name it by keys: word"):
+    with pytest.warns(UserWarning, match="name it by `keys`: word"):
         table.import_dataframe(pd.DataFrame({"word": ["a", "b"], "x": [0.5, 1.5]}))
     with pytest.raises(mneme.OutOfRangeError, match="key -1 is"):
         table.import_dataframe(pd.DataFrame({"id": [-1, 0], "x": [0.5, 1.5]}))

@@ -37,7 +37,7 @@ def test_hashed_string_ids_are_erased_only_on_request(cluster, name):
     users.push([*keys, 1001], [[1]] * 4, mode="assign")
     with pytest.raises(mneme.InvalidError, match="'ann' is no integer.* give hash_ids"):
         users.erase(ids)
-    with pytest.raises(mneme.InvalidError, match="hash_ids takes string ids"):
+    with pytest.raises(mneme.InvalidError, match="hash_ids=True takes string ids"):
         users.erase(keys, hash_ids=True)
     assert users.erase([], hash_ids=True)["keys"] == 0
     users.erase(ids[:2], hash_ids=True)

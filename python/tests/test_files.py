@@ -62,7 +62,7 @@ def test_refusals_are_the_exceptions_of_the_package(
     cluster.import_file(name, two, keys="user_id", create=True, seal=True)
     with pytest.raises(mneme.TableExistsError):
         cluster.import_file(name, two, keys="user_id", create=True)
-    with pytest.raises(mneme.TableStateError, match="seal publishes"):
+    with pytest.raises(mneme.TableStateError, match="seal=True publishes"):
         cluster.import_file(name, two, keys="user_id")
 
 

@@ -67,13 +67,13 @@ def test_planes_are_columns(cluster: mneme.Embedded, name: str, library: Any) ->
 @pytest.mark.parametrize(
     ("columns", "options", "says"),
     [
-        ({"user_id": [1], "item_id": [2]}, {}, "user_id, item_id; say which by keys NAME"),
+        ({"user_id": [1], "item_id": [2]}, {}, 'user_id, item_id; say which by keys="NAME"'),
         ({"item_id": [1.5]}, {}, "keys are integers"),
         ({"year": [1]}, {}, "name one with keys="),
         ({"id": [1]}, {"keys": "sku"}, "no column 'sku'"),
         ({"id": [1]}, {"keys": "id", "no_keys": True}, "only one"),
         ({"id": [1]}, {"values": "vec"}, "no column 'vec'"),
-        ({"id": [1], "other": [[1, 2]]}, {}, "by values: vector, other"),
+        ({"id": [1], "other": [[1, 2]]}, {}, "by `values`: vector, other"),
     ],
 )
 def test_what_is_unclear_is_refused(

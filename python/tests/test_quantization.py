@@ -85,9 +85,9 @@ def test_all_versions_have_one_quantization(
     assert not first[3].any()
     other: Any
     for other in (None, "int4"):
-        with pytest.raises(mneme.InvalidError, match="give quantize int8"):
+        with pytest.raises(mneme.InvalidError, match='give quantize="int8"'):
             cluster.publish(name, source=source, quantize=other)
-        with pytest.raises(mneme.InvalidError, match="give quantize int8"):
+        with pytest.raises(mneme.InvalidError, match='give quantize="int8"'):
             cluster.import_file(name, file, seal=True, quantize=other)
     with pytest.raises(mneme.InvalidError, match="created with quantize"):
         cluster.import_file(source.name, file, seal=True, quantize="int8")

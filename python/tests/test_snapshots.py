@@ -22,7 +22,7 @@ def test_advice_on_renaming_is_valid_python(
 ):
     snapshots = cluster.snapshots(tmp_path / "two")
     snapshots.create([trained(cluster, name), trained(cluster, f"{name}-b")])
-    with pytest.raises(mneme.InvalidError, match='tables=, or write rename={"OLD": "z"}'):
+    with pytest.raises(mneme.InvalidError, match='`tables`, or write rename={"OLD": "z"}'):
         snapshots.restore(rename="z")
 
 

@@ -183,6 +183,9 @@ impl<'a, T> TablePull<'a, T> {
                 if tables.capacity() == 0 || table.mapped().was_mapped() {
                     let mut args = table.pull_args(keys, rows, own_statuses, options);
                     if let Some(outcome) = args.read_in_place(&mut clock_ns) {
+                        // After a complete read it owns nothing, so skip its drop code.
+                        debug_assert!(args.read.is_none());
+                        std::mem::forget(args);
                         return outcome;
                     }
                     tables.reserve_exact(count - index);
@@ -219,22 +222,20 @@ impl<'a, T> TablePull<'a, T> {
     /// Ends the pulls of a call, and returns the statuses or the error of each.
     #[inline]
     pub(crate) fn finish(
-        mut all: Vec<Self>,
+        all: Vec<Self>,
         mut failures: Failures,
         mut statuses: &[Status],
         handle: impl Fn(&'a T) -> &'a Table,
     ) -> impl Iterator<Item = Result<&[Status], PullFailure<'a>>> {
-        (0..all.len()).map(move |index| {
-            let own = &mut all[index];
+        all.into_iter().enumerate().map(move |(index, own)| {
             let own_statuses;
             (own_statuses, statuses) = statuses.split_at(own.len());
             if let Some((_, failure)) = failures.pop_if(|(failed, _)| *failed == index) {
                 return Err(own.failed(failure, handle(own.table)));
             }
-            if let Some(converted) = &own.converted
-                && let (Some(widening), Buffer::F32(out)) = (&converted.widening, &mut own.out)
-            {
-                widening.widen(&converted.stored, out);
+            // Moving it out saves a call of drop code for the pulls that have none.
+            if let Some(converted) = own.converted {
+                converted.widen_into(own.out);
             }
             Ok(own_statuses)
         })
@@ -260,6 +261,12 @@ impl<'a, T> TablePull<'a, T> {
 }
 
 impl Converted {
+    fn widen_into(&self, out: Buffer<'_>) {
+        if let (Some(widening), Buffer::F32(out)) = (&self.widening, out) {
+            widening.widen(&self.stored, out);
+        }
+    }
+
     /// The keys and the buffer of a pull by string ids or into f32.
     fn buffers<'p>(
         own: &'p mut Option<Box<Self>>,

@@ -1,5 +1,7 @@
 //! The coalescer at work: joint frames, cancelled neighbours, stream limits.
 
+use std::time::{Duration, Instant};
+
 use mneme_client::{Table, TablePull, pull_many};
 use mneme_net::LinkOptions;
 use mneme_proto::schema::TableKind;
@@ -199,10 +201,11 @@ async fn small_pushes_of_concurrent_calls_share_a_frame() {
     for (coalesce_us, most_parts) in [(20, 19), (0, 1)] {
         let cluster = Cluster::start(1).await;
         let table = &table_of(&cluster, coalesce_us).await;
-        // On a busy host a shared frame may be late, and is then sent again in parts.
+        // On a busy host a shared frame may be late, and pushes then travel apart for a while.
+        let deadline = Instant::now() + Duration::from_secs(20);
         let mut rounds = 0.0;
         let mut most_seen = None;
-        while most_seen < Some(most_parts) && rounds < 20.0 {
+        while most_seen < Some(most_parts) && Instant::now() < deadline {
             let before = cluster.nodes[0].seen().len();
             let pushes = (0..21).map(async |key| add(table, &[key], &[1.0]).await);
             let reports = futures::future::try_join_all(pushes).await;

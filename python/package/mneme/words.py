@@ -38,7 +38,7 @@ _ADVICE = re.compile(
     r"|(?P<command>`(?:mneme|export) [^`]*`"
     r"|--(?:data|memory|cert|join|cache-dir|disk-cache|scrub-interval|no-local|no-rdma)\b)"
     r"|--as OLD=(?P<new>\S+)"
-    r"|(?<![^\s(`])--(?P<option>[a-z][a-z-]*)(?: (?P<value>NAME|FILE[.a-z]*|b?f\d\w*)\b)?"
+    r"|(?<![^\s(`])--(?P<option>[a-z][a-z-]*)(?: (?P<value>NAME|FILE[.a-z]*|b?f\d\w*|int\d)\b)?"
     r"|(?<!')\b(?P<name>max-rows|min-rows|max-bytes|admit-after|sketch-bytes)\b"
 )
 
@@ -63,7 +63,9 @@ def _in_python(found: re.Match[str]) -> str:
         line = found.string
         if line.endswith("leave ", 0, found.start()) or line.startswith("=", found.end()):
             return name
-        return f"{name}=True" if option in _FLAGS else f"{name}="
+        if option in _FLAGS:
+            return f"{name}=True"
+        return name if line.endswith("`", 0, found.start()) else f"`{name}`"
     return found["command"] or found["name"].replace("-", "_")
 
 

@@ -55,7 +55,8 @@ pub unsafe fn copy_in(target: *mut u8, bytes: &[u8]) {
 pub fn prefetch(address: *const u8, bytes: usize) {
     let last = bytes.clamp(1, crate::limits::PREFETCH_ROW_BYTES_MAX) - 1;
     // The number of turns does not depend on the address, so the processor predicts it.
-    let mut offset = 0;
+    prefetch_line(address);
+    let mut offset = 64;
     while offset < last {
         prefetch_line(address.wrapping_add(offset));
         offset += 64;

@@ -445,8 +445,9 @@ pub(super) fn local_keys<'a>(
             .try_for_each(|key| rules.place(key.get(), shard).map(|_| ()))
             .map(|()| None);
     }
-    for key in keys {
-        locals.push(rules.place(key.get(), shard)?);
+    locals.resize(keys.len(), 0);
+    for (key, local) in keys.iter().zip(locals.iter_mut()) {
+        *local = rules.place(key.get(), shard)?;
     }
     Ok(Some(locals))
 }
