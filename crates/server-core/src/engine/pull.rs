@@ -438,7 +438,6 @@ pub(super) fn local_keys<'a>(
     keys: &[U64],
     locals: &'a mut Vec<u64>,
 ) -> Result<Option<&'a Vec<u64>>, Refusal> {
-    locals.clear();
     if rules.dense.is_none() {
         return keys
             .iter()
