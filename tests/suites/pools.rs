@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use mneme_tests::files::{Tensor, files_below, flip_bit, write_npy, write_safetensors};
 use mneme_tests::limits::SOON;
+use mneme_tests::process::{Process, binary};
 use mneme_tests::rows::{Rows, bits};
 use mneme_tests::{Dev, Fleet, Mneme, http, wait_until};
 use tempfile::TempDir;
@@ -189,4 +190,31 @@ fn unusable_pools_are_refused_at_the_start() {
         };
         Mneme::new().refused(code, &arguments, &words);
     }
+}
+
+/// Pools need huge pages, and a DAX device is refused without them. Only the heap must not ask for
+/// them.
+#[test]
+fn the_allocator_neither_turns_off_huge_pages_nor_asks_for_them() {
+    let data = TempDir::new().unwrap();
+    let program = binary();
+    let unset = ["-u", "MIMALLOC_ALLOW_THP", program.to_str().unwrap()].map(String::from);
+    let arguments = Dev::arguments(&data.path().join("dev"), &[]);
+    let mut dev = Process::of(Path::new("env"), "dev", unset.iter().chain(&arguments));
+    dev.line("ready");
+    let lines = |path: &str, field: &str| {
+        let text = fs::read_to_string(path).unwrap();
+        Vec::from_iter(
+            text.lines()
+                .filter(|l| l.starts_with(field))
+                .map(String::from),
+        )
+    };
+    let folder = format!("/proc/{}", dev.pid());
+    assert_eq!(
+        lines(&format!("{folder}/status"), "THP_enabled:"),
+        lines("/proc/self/status", "THP_enabled:")
+    );
+    let flags = lines(&format!("{folder}/smaps"), "VmFlags:");
+    assert!(!flags.iter().any(|line| line.contains(" hg")), "{flags:?}");
 }
