@@ -33,6 +33,7 @@ impl Tls {
         #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
         let provider = Arc::new(CryptoProvider {
             cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
+            kx_groups: vec![ring::kx_group::X25519],
             ..ring::default_provider()
         });
         let mut roots = rustls::RootCertStore::empty();

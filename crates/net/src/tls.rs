@@ -33,6 +33,9 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
             ring::cipher_suite::TLS13_AES_256_GCM_SHA384,
             ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
         ];
+        // A server prefers P-384 whenever both ends have it. That is slower, and costs a client
+        // that has sent a key for X25519 another round trip.
+        provider.kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
         Arc::new(provider)
     });
     PROVIDER.clone()

@@ -201,7 +201,10 @@ fn enter(addr: SocketAddr, ticket: [u8; 32]) -> Option<TcpStream> {
     (read_frame(&mut socket)?.0 == FrameKind::Control).then_some(socket)
 }
 
-fn with_rustls(addr: SocketAddr, config: rustls::ClientConfig) -> impl Read + Write {
+fn with_rustls(
+    addr: SocketAddr,
+    config: rustls::ClientConfig,
+) -> rustls::StreamOwned<rustls::ClientConnection, TcpStream> {
     let tls = rustls::ClientConnection::new(Arc::new(config), "mneme".try_into().unwrap());
     rustls::StreamOwned::new(tls.unwrap(), connect(addr))
 }
@@ -246,6 +249,25 @@ async fn rustls_speaks_with_the_record_layer() {
         })
         .await;
     }
+}
+
+/// Releases up to 0.6.0 offer these groups, and send a key for the first one only.
+#[tokio::test]
+async fn a_handshake_takes_x25519_without_a_second_hello() {
+    use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
+    let node = Node::start();
+    let dir = node.authority.identity(Role::Client, "c1").dir().to_owned();
+    let mut provider = raw::provider();
+    provider.kx_groups = vec![X25519, SECP256R1, SECP384R1];
+    let config = raw::tls_client(Some(&dir), ALPN, provider);
+    node.raw(move |addr| {
+        let mut tls = with_rustls(addr, config);
+        assert_eq!(read_frame(&mut tls), Some((FrameKind::Control, vec![])));
+        let group = tls.conn.negotiated_key_exchange_group().unwrap();
+        assert_eq!(group.name(), X25519.name());
+        assert_eq!(tls.conn.handshake_kind(), Some(rustls::HandshakeKind::Full));
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -76,7 +76,7 @@ impl Settings {
             .is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 
-    /// Rejects values that are invalid in a URL or header, on which `object_store` would panic.
+    /// Rejects values that are invalid in a URL or header, and names their variable.
     fn check_values(&self) -> Result<(), String> {
         let is_word = |text: &str| {
             text.chars()
