@@ -55,7 +55,7 @@ def test_a_version_that_fails_leaves_nothing(cluster, name):
     with pytest.raises(KeyboardInterrupt), cluster.begin_bundle(name, number=2) as new:
         fill(cluster, f"{new.prefix}.users", 2)
         raise KeyboardInterrupt
-    with pytest.raises(mneme.InvalidError, match="lacks the table 'items' of live: .* by reuse"):
+    with pytest.raises(mneme.InvalidError, match="lacks the table 'items' of live: .* by `reuse`"):
         publish(cluster, name, 3, ["users"])
     assert sum(own["name"].startswith(f"{name}.") for own in cluster.list()) == 2
 

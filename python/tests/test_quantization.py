@@ -89,7 +89,7 @@ def test_all_versions_have_one_quantization(
             cluster.publish(name, source=source, quantize=other)
         with pytest.raises(mneme.InvalidError, match='give quantize="int8"'):
             cluster.import_file(name, file, seal=True, quantize=other)
-    with pytest.raises(mneme.InvalidError, match="created with quantize"):
+    with pytest.raises(mneme.InvalidError, match="created with `quantize`"):
         cluster.import_file(source.name, file, seal=True, quantize="int8")
     with pytest.raises(mneme.InvalidError, match="needs seal"):
         cluster.import_file(name, file, quantize="int8")

@@ -128,7 +128,7 @@ def test_a_change_that_removes_rows_needs_a_confirmation(cluster, name):
         ({"ttl": 0.01}, "from 1s to 3650d"),
         ({"admit_after": 256}, "admit_after: it must be at most 255"),
         ({"admit_after": 2, "dtype": "u8"}, "gradient and add"),
-        ({"sketch_bytes": 4096}, "needs admit_after"),
+        ({"sketch_bytes": 4096}, "needs `admit_after`"),
         ({"ttl": "1d", "kind": "dense", "rows": 5}, "for hashed tables"),
     ],
 )
@@ -176,7 +176,7 @@ def test_snapshots_keep_ages_and_counts(cluster, name, tmp_path, in_repository):
     assert (again.describe()["ttl_ms"], again.describe()["evict"]) == (3_600_000, "lru")
     assert frequent_keys(cluster, again, 2, tmp_path) == [0, 1]
     table.set(ttl="10m")
-    with pytest.raises(mneme.InvalidError, match="shorter ttl"):
+    with pytest.raises(mneme.InvalidError, match="shorter `ttl`"):
         snapshots.restore("second", replace=True)
     again.set(max_rows=3, yes=True)
     until(lambda: keys_of(again) == [0, 1, 9])

@@ -216,5 +216,7 @@ fn the_allocator_neither_turns_off_huge_pages_nor_asks_for_them() {
         lines("/proc/self/status", "THP_enabled:")
     );
     let flags = lines(&format!("{folder}/smaps"), "VmFlags:");
-    assert!(!flags.iter().any(|line| line.contains(" hg")), "{flags:?}");
+    // The heap is mapped without a reservation (nr), unlike the node's own tables.
+    let is_huge_heap = |line: &String| line.contains(" nr") && line.contains(" hg");
+    assert!(!flags.iter().any(is_huge_heap), "{flags:?}");
 }
