@@ -38,7 +38,7 @@ def test_a_bad_key_or_value_changes_nothing(cluster, name, valkey):
         ("c:*", "redis://127.0.0.1"),
         ("d:*", "no key matches"),
         ("e:*", "no row can hold"),
-        ("a:1*", "give prefix"),
+        ("a:1*", "give `prefix`"),
         (None, "needs a key pattern"),
     ]:
         with pytest.raises(mneme.InvalidError, match=says):
