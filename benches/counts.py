@@ -32,8 +32,9 @@ HERE = Path(__file__).resolve().parent
 SAVED = HERE / "counts.json"
 
 BATCHES = 7
-# A call that expires in flight is a batch of its own, and most of those include a periodic task.
-BATCHES_IN_FLIGHT = 25
+# A call that expires in flight spans timers. A new client of replicated tables often measures the
+# distances to their nodes, in more of its batches on a busy machine.
+BATCHES_WITH_TIMERS = 25
 ANSWER_S = 300
 # The time for a client to discard the late answer of a node that was paused.
 LATE_ANSWER_S = 0.05
@@ -305,7 +306,7 @@ def count(
     for call in calls.values():
         caller.warm_up(call)
     ask(counted.link, "s")
-    rounds = BATCHES_IN_FLIGHT if IN_FLIGHT in made else BATCHES
+    rounds = BATCHES_WITH_TIMERS if {IN_FLIGHT, REPLICATED} & set(made) else BATCHES
     batches = harness.alternate(rounds, [case for case in calls if case in cases], batch)
     for case, own in batches.items():
         harness.row(case, *(f"{number:,}" for number in typical(own)))
