@@ -32,8 +32,8 @@ HERE = Path(__file__).resolve().parent
 SAVED = HERE / "counts.json"
 
 BATCHES = 7
-# A call that expires in flight spans timers. A new client of replicated tables often measures the
-# distances to their nodes, in more of its batches on a busy machine.
+# For cases in which most batches include a periodic task. A call that expires in flight is a long
+# batch of its own, and a new client often probes the nodes of replicated tables.
 BATCHES_WITH_TIMERS = 25
 ANSWER_S = 300
 # The time for a client to discard the late answer of a node that was paused.

@@ -202,21 +202,27 @@ fn the_allocator_neither_turns_off_huge_pages_nor_asks_for_them() {
     let arguments = Dev::arguments(&data.path().join("dev"), &[]);
     let mut dev = Process::of(Path::new("env"), "dev", unset.iter().chain(&arguments));
     dev.line("ready");
-    let lines = |path: &str, field: &str| {
+    let lines = |path: &str, fields: &[&str]| {
         let text = fs::read_to_string(path).unwrap();
-        Vec::from_iter(
-            text.lines()
-                .filter(|l| l.starts_with(field))
-                .map(String::from),
-        )
+        let is_wanted = |line: &&str| fields.iter().any(|field| line.starts_with(field));
+        Vec::from_iter(text.lines().filter(is_wanted).map(String::from))
     };
     let folder = format!("/proc/{}", dev.pid());
     assert_eq!(
-        lines(&format!("{folder}/status"), "THP_enabled:"),
-        lines("/proc/self/status", "THP_enabled:")
+        lines(&format!("{folder}/status"), &["THP_enabled:"]),
+        lines("/proc/self/status", &["THP_enabled:"])
     );
-    let flags = lines(&format!("{folder}/smaps"), "VmFlags:");
-    // The heap is mapped without a reservation (nr), unlike the node's own tables.
-    let is_huge_heap = |line: &String| line.contains(" nr") && line.contains(" hg");
-    assert!(!flags.iter().any(is_huge_heap), "{flags:?}");
+    // The heap is reserved in parts of 1 GiB. Mappings of a few MiB may ask for huge pages (hg):
+    // the allocator's page map does so before any option can be set.
+    let fields = lines(&format!("{folder}/smaps"), &["Size:", "VmFlags:"]);
+    let kib = |size: &str| {
+        size.split_whitespace()
+            .nth(1)
+            .unwrap()
+            .parse::<u64>()
+            .unwrap()
+    };
+    let large = Vec::from_iter(fields.chunks(2).filter(|own| kib(&own[0]) >= 256 << 10));
+    assert!(!large.is_empty(), "no mapping is the heap: {fields:?}");
+    assert!(!large.iter().any(|own| own[1].contains(" hg")), "{large:?}");
 }
