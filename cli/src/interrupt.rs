@@ -1,21 +1,27 @@
 //! Catches SIGINT and SIGTERM while a command stores rows, so that it can clean up before it exits.
 
 use std::io::IsTerminal;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread;
+use std::time::Instant;
 
 use anyhow::Context;
+use mneme_client::SharedInterrupt;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 use signal_hook::iterator::Signals;
 
-use crate::limits::CLEAN_UP_NOTED_AFTER;
+use crate::limits::{CALL_CANCELLED_AFTER, CLEAN_UP_NOTED_AFTER};
 use crate::output::print_stderr;
 
-/// A flag that a termination signal sets. It is initially clear.
-#[derive(Debug, Default)]
-pub struct Interrupt(Arc<AtomicBool>);
+/// The state of a command that a termination signal may stop.
+#[derive(Debug, Default, Clone)]
+pub struct Interrupt {
+    has_signal: Arc<AtomicBool>,
+    /// Whether the command was told of the signal. Its later calls are the cleanup.
+    is_stopping: Arc<AtomicBool>,
+}
 
 impl Interrupt {
     /// Installs the handlers. The first signal only sets the flag, and a second one ends the
@@ -23,13 +29,13 @@ impl Interrupt {
     ///
     /// # Errors
     /// The operating system refuses to install a handler.
-    pub fn watch() -> anyhow::Result<Self> {
-        let seen = Arc::new(AtomicBool::new(false));
+    pub fn watch(&self) -> anyhow::Result<()> {
+        let seen = &self.has_signal;
         for (signal, name) in [(SIGINT, "SIGINT"), (SIGTERM, "SIGTERM")] {
             // Register the exit handler first, so that the first signal finds the flag still clear.
-            flag::register_conditional_shutdown(signal, 128 + signal, Arc::clone(&seen))
+            flag::register_conditional_shutdown(signal, 128 + signal, Arc::clone(seen))
                 .context(name)?;
-            flag::register(signal, Arc::clone(&seen)).context(name)?;
+            flag::register(signal, Arc::clone(seen)).context(name)?;
         }
         if std::io::stderr().is_terminal() {
             let mut signals = Signals::new([SIGINT]).context("SIGINT")?;
@@ -39,12 +45,25 @@ impl Interrupt {
                 print_stderr("still cleaning up; another Ctrl-C ends the command at once");
             });
         }
-        Ok(Self(seen))
+        Ok(())
     }
 
-    /// Whether a signal has come.
+    /// Whether a signal has come. The command must then stop.
     pub fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        let has_signal = self.has_signal.load(Ordering::Relaxed);
+        self.is_stopping.fetch_or(has_signal, Ordering::Relaxed);
+        has_signal
+    }
+
+    /// Cancels a client's call that keeps the command from seeing a signal, but none of the
+    /// cleanup's calls.
+    pub fn of_waiting_call(&self) -> SharedInterrupt {
+        let (this, signalled) = (self.clone(), OnceLock::new());
+        SharedInterrupt::new(move || {
+            this.has_signal.load(Ordering::Relaxed)
+                && signalled.get_or_init(Instant::now).elapsed() >= CALL_CANCELLED_AFTER
+                && !this.is_stopping.swap(true, Ordering::Relaxed)
+        })
     }
 }
 
@@ -54,7 +73,8 @@ mod tests {
 
     #[test]
     fn the_first_signal_is_noted() {
-        let interrupt = Interrupt::watch().expect("a handler");
+        let interrupt = Interrupt::default();
+        interrupt.watch().expect("a handler");
         assert!(!interrupt.is_set());
         signal_hook::low_level::raise(SIGTERM).expect("a signal");
         assert!(interrupt.is_set());

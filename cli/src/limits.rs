@@ -23,6 +23,10 @@ pub const OPEN_FILES_WANTED: u64 = 16_384;
 /// How long a command cleans up after Ctrl-C before it says how to end it at once.
 pub(crate) const CLEAN_UP_NOTED_AFTER: Duration = Duration::from_secs(2);
 
+/// How long an import's call may go on after a signal. A call that ends leaves nothing in doubt,
+/// but one to a stopped node would wait for its deadline of ten minutes.
+pub(crate) const CALL_CANCELLED_AFTER: Duration = Duration::from_secs(2);
+
 /// `doctor` warns if the limit of memory mappings is below this. It is the kernel's default, and
 /// slab segments are sized for it.
 pub const MAPPINGS_WANTED: u64 = 65_530;

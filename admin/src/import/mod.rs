@@ -434,10 +434,15 @@ impl Import {
         } else if stored.is_err() && self.create {
             bulk::drop_if_unpublished(client, &self.name, &table);
         }
+        let name = in_full(client, &self.name);
         match stored {
             Err(error) if self.replace => {
-                let name = in_full(client, &self.name);
                 let outcome = format!("table '{name}' was emptied and is incomplete, import again");
+                return Err(error.about(outcome));
+            }
+            // A refusal has a remedy of its own.
+            Err(error) if error.refusal().is_none() => {
+                let outcome = format!("not all rows were stored in table '{name}', import again");
                 return Err(error.about(outcome));
             }
             stored => report.warnings.extend(stored?),

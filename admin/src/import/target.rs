@@ -184,7 +184,9 @@ pub(super) fn check_complete(import: &Import, table: &Table) -> Result<(), Refus
             *remedy =
                 format!("to seal it, first run `mneme table set {name} --opt restoring=false`");
         } else if import.create {
-            *remedy = "repeat the import with --replace instead of --create".into();
+            *remedy = "wait if it is still running; otherwise repeat the import with --replace \
+                       instead of --create"
+                .into();
         }
     }
     checked

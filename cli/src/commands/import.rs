@@ -5,12 +5,14 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use mneme_admin::{Import, OnDuplicate, RowKeys};
+use mneme_client::blocking::Client;
 use mneme_proto::quantization::Quantization;
 use mneme_proto::schema::{Dtype, KeyType, TierChoice};
 
 use super::Session;
 use super::copies::CopyArgs;
-use super::progress::interruptible;
+use super::progress::interruptible_by;
+use crate::interrupt::Interrupt;
 
 /// Import the rows of a file, or of Redis, into a table.
 ///
@@ -202,7 +204,13 @@ impl From<&ImportArgs> for Import {
 /// # Errors
 /// [`mneme_admin::AdminError`], or the cluster cannot be reached.
 pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
-    let client = session.client()?;
+    let interrupt = Interrupt::default();
+    let mut settings = session.client_settings()?;
+    // A cancelled publish would leave open whether the version is served.
+    if !command.args.seal && !command.delta {
+        settings.config.shared_interrupt = Some(interrupt.of_waiting_call());
+    }
+    let client = Client::connect_with_settings(settings)?;
     let mut deleted = RowKeys::default();
     if let Some(path) = &command.delete_keys {
         let key_type = client.table(&command.args.name)?.spec().key_type;
@@ -234,7 +242,7 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
         .deadline(session.deadline);
     let checked = import.check(&client)?;
     // Until here a signal ends the process at once, because there is nothing to undo.
-    let imported = interruptible(session, |show| checked.store(show))?;
+    let imported = interruptible_by(&interrupt, session, |show| checked.store(show))?;
     client.close();
     session.print(&imported, || imported.text())
 }

@@ -14,7 +14,16 @@ pub fn interruptible<T, E: Into<anyhow::Error>>(
     session: &Session,
     work: impl FnOnce(&mut dyn FnMut(Progress) -> ControlFlow<()>) -> Result<T, E>,
 ) -> anyhow::Result<T> {
-    let interrupt = Interrupt::watch()?;
+    interruptible_by(&Interrupt::default(), session, work)
+}
+
+/// As [`interruptible`], with an interrupt that the client has too.
+pub fn interruptible_by<T, E: Into<anyhow::Error>>(
+    interrupt: &Interrupt,
+    session: &Session,
+    work: impl FnOnce(&mut dyn FnMut(Progress) -> ControlFlow<()>) -> Result<T, E>,
+) -> anyhow::Result<T> {
+    interrupt.watch()?;
     let done = with_progress(session, |show| {
         work(&mut |progress| {
             show(progress);

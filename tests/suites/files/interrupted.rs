@@ -1,12 +1,13 @@
 //! An import that creates or empties a table, and does not reach its end.
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use mneme_admin::{Export, Import};
-use mneme_tests::Fleet;
 use mneme_tests::files::write_filled_npy;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
+use mneme_tests::{Fleet, Process, Signal, wait_until};
 
 fn is_marked(fleet: &Fleet) -> bool {
     fleet.ok("table describe t")["restoring"] == true
@@ -20,11 +21,57 @@ fn a_table_is_marked_until_its_import_has_ended() {
     let creating = Import::new("t", fleet.path("old.npy")).create(true);
     let stored = creating.check(&client).unwrap().store(&mut |_| {
         assert!(is_marked(&fleet));
-        fleet.refused("import t old.npy --create", &["instead of --create"]);
+        let advice = ["wait if it is still running", "instead of --create"];
+        fleet.refused("import t old.npy --create", &advice);
         ControlFlow::Continue(())
     });
     stored.unwrap();
     assert!(!is_marked(&fleet));
+}
+
+#[test]
+fn a_signal_ends_an_import_that_waits_for_a_node() {
+    let fleet = Fleet::start(&[64]);
+    let file = fleet.path("rows.npy");
+    write_filled_npy(&file, &[1000, 1], 1.0);
+    fleet.ok("import t rows.npy --create");
+    // After one import, the node refuses pushes for 1,000 s.
+    fleet.ok("tenant set default --rows-per-s 1");
+    wait_until(SOON, "the rate limit", || {
+        let import = fleet.mneme().run("import t rows.npy --deadline 2s");
+        import.stderr.contains("rows-per-s")
+    });
+    let config = fleet.path("client.toml");
+    let [config, file] = [&config, &file].map(|path| path.to_str().unwrap());
+    let line = ["--config", config, "import", "new", file, "--create"];
+    let mut import = Process::start("the import", line);
+    let is_there = || fleet.mneme().listed_table("new").is_some();
+    wait_until(SOON, "the new table", is_there);
+    wait_until(SOON, "its shards", || {
+        fleet.mneme().table_state("new") == "mutable"
+    });
+    import.signal(Signal::TERM);
+    import.assert_fails(&["interrupted", "again"]);
+    assert!(!is_there());
+}
+
+#[test]
+fn an_import_that_loses_its_node_says_what_to_do() {
+    let mut fleet = Fleet::start(&[64]);
+    let client = fleet.client();
+    write_filled_npy(&fleet.path("rows.npy"), &[100, 1], 1.0);
+    fleet.ok("table create t --kind dense --rows 100 --dtype f32 --dim 1");
+    let import = Import::new("t", fleet.path("rows.npy")).deadline(Some(Duration::from_secs(1)));
+    let stored = import.check(&client).unwrap().store(&mut |_| {
+        fleet.lose(0);
+        ControlFlow::Continue(())
+    });
+    assert_contains!(stored.unwrap_err().to_string(), "import again");
+    fleet.start_again(0);
+    wait_until(SOON, "an import", || {
+        fleet.mneme().run("import t rows.npy").code == 0
+    });
+    assert_eq!(Rows::open(&client, "t").pull(&[99]), [1.0]);
 }
 
 #[test]
