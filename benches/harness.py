@@ -99,6 +99,16 @@ def serve(stack: ExitStack, command: Sequence[Any], port: int, **popen: Any) -> 
     return process
 
 
+def python_site(stack: ExitStack, binary: Path) -> Path:
+    """Lays out the Python package that is beside another build's binary, for PYTHONPATH."""
+    site = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    (site / "mneme").mkdir()
+    for path in (binary.parent / "package/mneme").resolve().iterdir():
+        (site / "mneme" / path.name).symlink_to(path)
+    (site / "mneme/_mneme.abi3.so").symlink_to(binary.with_name("libmneme_python.so").resolve())
+    return site
+
+
 def free_ports(count: int) -> list[int]:
     with ExitStack() as stack:
         bound = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]

@@ -121,7 +121,7 @@ def throughput(options: Options, _: ExitStack) -> None:
             systems.add_peer("valkey")
             systems.add_peer("memcached")
             before = systems.add_before()
-            for shape in (1, 1), (1, 48), (TABLES, 1), (TABLES, 40):
+            for shape in (1, 1), (1, 48), (1, 1024), (TABLES, 1), (TABLES, 40):
                 found = alternate(options.rounds, names + before, per_s, systems, shape)
                 better = list(map(max, found["valkey"], found["memcached"]))
                 cells = [spread(found[name], 1) for name in names]

@@ -25,7 +25,8 @@ import needs
 from harness import CLIENT_CORES, CORES, ROOT, SERVER_CORES, TARGET
 
 #: A section's name, the free memory for its full form and its functions of needs.py, and below
-#: them its commands. Of `{a|b}` a full run takes `a` and a quick one `b`.
+#: them its commands. Of `{a|b}` a full run takes `a` and a quick one `b`. `[a]` is left out unless
+#: the other binary has its clients beside it.
 SECTIONS = """
 cluster: 8GiB
     cluster_scale tables --tables {1000|20}
@@ -39,7 +40,7 @@ console:
     benches/console.py {|--nodes 2 --tables 30}
 ranking: namespace valkey memcached
     scripts/install_c "$BUILT/libmneme_c.a" "$OUT"
-    scripts/at_mtu 1500 benches/ranking.py --prefix "$OUT" {|--rounds 1 --ms 200}
+    scripts/at_mtu 1500 benches/ranking.py --prefix "$OUT" [--before "$BEFORE"] {|--ms 100}
 faults: valkey valkey_py
     benches/faults.py --only longest stalls hedges --trials {10|1}
     benches/faults.py --only valkey --trials {3|1}
@@ -59,9 +60,8 @@ replicas: valkey
     replicas {|--rounds 1 --seconds 0.2}
 moves: 6GiB
     moves --mib {512|64}
-before: before
-    benches/before.py "$BEFORE" {|--rounds 1}
-    benches/before.py "$BEFORE" --path quic {|--rounds 1}
+before: before namespace
+    scripts/at_mtu 1500 benches/before.py "$BEFORE" --path tcp quic local {|--rounds 1}
 rdma: guest
     tests/vm/guest/boot --rdma --folder . --folder "$BUILT" -- benches/rdma.py --rounds {3|1}
 scaling: cgroups
@@ -90,7 +90,7 @@ bundles: numpy
     benches/bundles.py --rows {10000|1000 --rounds 1}
     benches/bundles.py --rows {250000|2000 --rounds 1}
 served: torch
-    benches/served.py {|--rounds 1}
+    benches/served.py [--before "$BEFORE"] {|--rounds 1}
 s3: seaweedfs
     benches/s3.py {--mib 512|--mib 64 --rounds 1}
 caches: namespace numpy valkey fio
@@ -108,7 +108,7 @@ torch: namespace fbgemm
     scripts/at_mtu 1500 benches/torch_step.py --only steps --ids 10 --steps {3|1} --rounds {3|1}
     benches/torch_step.py --only embeddings --rounds {25|1}
 torch-servers: namespace fbgemm
-    scripts/at_mtu 1500 benches/torch_servers.py {|--steps 1 --rounds 1}
+    scripts/at_mtu 1500 benches/torch_servers.py [--before "$BEFORE"] {|--steps 1 --rounds 1}
 learning: recbole
     benches/learning.py {|--steps 20 --seeds 1}
 attach: 16GiB torch
@@ -142,10 +142,15 @@ maps:
     map_scale {--tables 244|--tables 2 --keys 10000}
 """
 
+#: What `scripts/released_binaries --optimized` leaves beside a binary.
+CLIENTS = "libmneme_c.a", "libmneme_python.so", "package"
 
-def sections(is_quick: bool) -> dict[str, tuple[list[str], list[str]]]:
+
+def sections(is_quick: bool, before: Path | None) -> dict[str, tuple[list[str], list[str]]]:
     """The needs and the commands of each section."""
     text = re.sub(r"{(.*?)\|(.*?)}", r"\2" if is_quick else r"\1", SECTIONS)
+    has_clients = before and all(before.resolve().with_name(name).exists() for name in CLIENTS)
+    text = re.sub(r"\[(.*?)]", r"\1" if has_clients else "", text)
     return {
         name: (needed.split(), [" ".join(line.split()) for line in commands.splitlines()])
         for name, needed, commands in re.findall(r"^(\S+):(.*)\n((?: .*\n)+)", text, re.M)
@@ -228,15 +233,15 @@ def main() -> None:
     parser.add_argument("--built", type=Path, default=TARGET / "release", help="cargo's output")
     parser.add_argument("--only", default="", help="sections, joined by commas")
     parser.add_argument("--quick", action="store_true", help="small sizes and few rounds")
-    parser.add_argument("--before", type=Path, help="another binary, for the section `before`")
+    parser.add_argument("--before", type=Path, help="another build's binary, to compare with")
     parser.add_argument("--list", action="store_true", help="only print sections and commands")
     options = parser.parse_args()
-    known = sections(options.quick)
+    if options.before and not shutil.which(options.before.resolve()):
+        sys.exit(f"run.py: no program at {options.before}: BEFORE is the path of a mneme binary")
+    known = sections(options.quick, options.before)
     names = options.only.replace(",", " ").split() or list(known)
     if unknown := [name for name in names if name not in known]:
         sys.exit(f"run.py: no section {', '.join(unknown)}: there are {', '.join(known)}")
-    if options.before and not shutil.which(options.before.resolve()):
-        sys.exit(f"run.py: no program at {options.before}: BEFORE is the path of a mneme binary")
     if options.list:
         for name in names:
             print(name, *known[name][1], sep="\n    ")

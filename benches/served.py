@@ -107,7 +107,8 @@ def requests(options: Options, stack: ExitStack) -> None:
         return ms, (sum(cluster.metric(FRAMES)) - before) / count / NODES, checksum
 
     codes = {"this": os.environ.get("PYTHONPATH", "")}
-    codes |= {"before": str(options.before)} if options.before else {}
+    if options.before:
+        codes["before"] = str(harness.python_site(stack, options.before))
     variants = [("plain", "this"), *((path, code) for path in ("tcp", "local") for code in codes)]
     harness.table(
         "model", "path", "code", "client's CPU, ms", "requests to a node", "bits of torch"
@@ -146,5 +147,5 @@ if __name__ == "__main__":
         answer(*sys.argv[2:])
     else:
         command = harness.parser(__doc__, rounds=7, batch=16)
-        command.add_argument("--before", type=Path, help="a folder with another package `mneme`")
+        command.add_argument("--before", type=Path, help="another binary, beside its Python package")
         harness.main(command, requests)

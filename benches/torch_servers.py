@@ -12,7 +12,6 @@ import inspect
 import multiprocessing
 import os
 import sys
-import tempfile
 import time
 import warnings
 from collections.abc import Callable, Sequence
@@ -181,12 +180,7 @@ def trainers(options: Options, stack: ExitStack) -> dict[Path, Worker]:
     """A trainer for each build's binary, with that build's Python package."""
     made = {options.mneme: Worker(stack, harness.CLIENT_CORES)}
     if options.before:
-        built = options.before.parent
-        site = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        (site / "mneme").mkdir()
-        for path in (built / "package/mneme").resolve().iterdir():
-            (site / "mneme" / path.name).symlink_to(path)
-        (site / "mneme/_mneme.abi3.so").symlink_to((built / "libmneme_python.so").resolve())
+        site = harness.python_site(stack, options.before)
         made[options.before] = Worker(stack, harness.CLIENT_CORES, site)
     return made
 

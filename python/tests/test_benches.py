@@ -37,6 +37,18 @@ def test_a_wrong_name_is_refused_before_anything_runs(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
+def test_another_build_is_compared_wherever_it_has_the_client(tmp_path: Path) -> None:
+    def compared() -> list[str]:
+        listed = run(tmp_path, "--list", f"--before={tmp_path}/mneme").stdout
+        return re.findall(r"benches/(\w+)\.py.*\$BEFORE", listed)
+
+    (tmp_path / "mneme").touch(0o755)
+    assert compared() == ["before"]
+    for name in "libmneme_c.a", "libmneme_python.so", "package":
+        (tmp_path / name).touch()
+    assert compared() == ["ranking", "before", "served", "torch_servers"]
+
+
 def test_every_program_has_a_section(tmp_path: Path) -> None:
     programs = {
         f"benches/{p.name}" for p in BENCHES.glob("*.py") if "harness.main" in p.read_text()
@@ -108,7 +120,7 @@ def test_the_page_keeps_no_figure_of_an_earlier_run(tmp_path: Path) -> None:
     filled = "".join(re.findall("<!-- bench: .*?<!-- end -->", page, re.S))
     assert re.findall(r"\| (\S*\d\S*) \|\n", filled) == ["**0.25**", "2.00", "0.50"]
     assert filled.count("| lookup | bags x ids |") == 1
-    assert set(names) - set(re.findall(r"<!-- bench: (\S+)", page)) == {"before"}
+    assert set(names) <= set(re.findall(r"<!-- bench: (\S+)", page))
 
 
 def test_all_tables_of_a_section_are_on_one_page() -> None:
