@@ -39,10 +39,11 @@ class Systems:
         self.clusters: dict[str, Cluster] = {}
         self.ports: dict[str, list[int]] = {}
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        self.programs = {"mneme": self._compile(options.prefix.resolve(), "ranking")}
+        self.programs = {"mneme": self._compile(options.prefix / "lib/libmneme.a", "ranking")}
 
-    def _compile(self, prefix: Path, name: str) -> Path:
-        flags = [f"-I{prefix}/include", f"-L{prefix}/lib", f"-Wl,-rpath,{prefix}/lib", "-lmneme"]
+    def _compile(self, archive: Path, name: str) -> Path:
+        """Links statically, so that another build's archive need not have every function."""
+        flags = [f"-I{self.options.prefix}/include", archive, "-Wl,--gc-sections", "-ldl", "-lm"]
         source = Path(__file__).with_suffix(".c")
         subprocess.check_call(["cc", "-O2", "-pthread", source, "-o", self.folder / name, *flags])
         return self.folder / name
@@ -79,9 +80,8 @@ class Systems:
         """Adds the other build if there is one, and returns its name."""
         if not self.options.before:
             return []
-        archive, prefix = self.options.before.with_name("libmneme_c.a"), self.folder / "prefix"
-        subprocess.check_call([harness.ROOT / "scripts/install_c", archive, prefix])
-        self.programs["before"] = self._compile(prefix, "before")
+        archive = self.options.before.with_name("libmneme_c.a")
+        self.programs["before"] = self._compile(archive, "before")
         self.add_mneme("before")
         return ["before"]
 

@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -88,6 +89,21 @@ def test_a_storm_that_never_ends_is_reported_and_ends_the_run(monkeypatch, capsy
     monkeypatch.setattr(fleet, "observe", lambda _, event: event() and seen)
     fleet.storms(None, None)
     assert capsys.readouterr().out.endswith("| all clients start at once | inf | 300.00 | 7 |\n")
+
+
+def test_ranking_takes_an_earlier_library_with_fewer_functions(tmp_path, monkeypatch) -> None:
+    monkeypatch.syspath_prepend(BENCHES)
+    ranking = importlib.import_module("ranking")
+    monkeypatch.setattr(ranking.Systems, "add_mneme", Mock())
+    used = set(re.findall(r"\b(mneme_\w+)\(", (BENCHES / "ranking.c").read_text()))
+    (tmp_path / "stub.c").write_text("".join(f"void {name}(void) {{}}\n" for name in used))
+    build = "cc -c stub.c && mkdir lib && ar crs lib/libmneme.a stub.o && cp lib/*.a libmneme_c.a"
+    subprocess.check_call(build, shell=True, cwd=tmp_path)
+    (tmp_path / "include").symlink_to(BENCHES.parent / "c/include")
+    with ExitStack() as stack:
+        systems = ranking.Systems(Mock(prefix=tmp_path, before=tmp_path / "mneme"), stack)
+        assert systems.add_before() == ["before"]
+        assert systems.programs["before"].is_file()
 
 
 def test_the_simulated_nodes_of_map_scale_fit_the_catalogue_and_the_client() -> None:
