@@ -147,5 +147,5 @@ if __name__ == "__main__":
         answer(*sys.argv[2:])
     else:
         command = harness.parser(__doc__, rounds=7, batch=16)
-        command.add_argument("--before", type=Path, help="another binary, beside its Python package")
+        command.add_argument("--before", type=Path, help="another binary, beside its package")
         harness.main(command, requests)
