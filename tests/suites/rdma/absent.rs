@@ -1,8 +1,10 @@
 //! The RDMA-capable binary on a host without an RDMA device.
 
 use std::process::Command;
+use std::time::Instant;
 
-use mneme_client::Optimizer;
+use mneme_client::limits::PATH_REST_FIRST;
+use mneme_client::{Optimizer, PathChoice, PullOptions};
 use mneme_tests::process::binary;
 use mneme_tests::rows::{Rows, dense};
 use mneme_tests::{Dev, http};
@@ -39,4 +41,22 @@ fn a_node_without_a_device_says_so_once_and_serves() {
     let bench = "bench pull t --seconds 1 --path rdma";
     dev.mneme()
         .refused(1, bench, &["no `rdma` path", "RDMA device"]);
+}
+
+/// Set-ups that fail are spaced out, but without a device there is none. `where` and the console
+/// try RDMA for every row that they locate.
+#[test]
+fn pulls_that_require_rdma_fail_without_a_pause() {
+    let dev = Dev::start_with(&["--rdma", "absent0"]);
+    let table = Rows::create(&dev.client(), dense("t", 10, 1, Optimizer::None));
+    let options = PullOptions {
+        path: Some(PathChoice::Rdma),
+        ..PullOptions::default()
+    };
+    let began = Instant::now();
+    for _ in 0..100 {
+        let pulled = table.table.pull(&[1], &mut [0; 4], &options);
+        assert_contains!(pulled.unwrap_err().to_string(), "no `rdma` path");
+    }
+    assert!(began.elapsed() < 99 * PATH_REST_FIRST);
 }

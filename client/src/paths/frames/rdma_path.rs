@@ -20,7 +20,7 @@ use mneme_proto::rdma::Purpose;
 
 use super::quic::QuicNode;
 use super::rdma_rail::{MakePairs, soon};
-use super::rdma_routes::FailedRoutes;
+use super::rdma_routes::{FailedRoutes, Ports};
 use super::rdma_session::{RdmaSession, outdated};
 use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
@@ -249,15 +249,19 @@ impl<P: Pair> RdmaPath<P> {
         if self.live().is_some() {
             return Ok(()); // another call has opened one meanwhile
         }
-        // Calls that require RDMA ignore the circuit breaker until it has worked once.
-        let failed_ns = self.failed_ns.load(Ordering::Relaxed);
-        let since = Duration::from_nanos(now_ns().saturating_sub(failed_ns));
-        if failed_ns != 0 && since < PATH_REST_FIRST {
-            tokio::time::sleep(PATH_REST_FIRST - since).await;
-        }
-        let opened =
-            RdmaSession::open(&to, &self.history.failed_routes, self.make, call.purpose).await;
-        let opened = opened.inspect_err(|why| {
+        let opening = async {
+            let ports = Ports::of(&to).await?;
+            // Calls that require RDMA ignore the circuit breaker until it has worked once. So
+            // attempts are spaced out here, where both ends have a port and queue pairs are made.
+            let failed_ns = self.failed_ns.load(Ordering::Relaxed);
+            let since = Duration::from_nanos(now_ns().saturating_sub(failed_ns));
+            if failed_ns != 0 && since < PATH_REST_FIRST {
+                tokio::time::sleep(PATH_REST_FIRST - since).await;
+            }
+            let failed_routes = &self.history.failed_routes;
+            RdmaSession::open(&to, ports, failed_routes, self.make, call.purpose).await
+        };
+        let opened = opening.await.inspect_err(|why| {
             self.set_up.failed(now_ns());
             self.failed_ns.store(now_ns(), Ordering::Relaxed);
             let is_told = call.is_required && !self.history.has_worked.load(Ordering::Relaxed);

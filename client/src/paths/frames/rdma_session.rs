@@ -42,11 +42,11 @@ impl<P: Pair> RdmaSession<P> {
     /// Opens a session. `None` if it is for frames, and the devices cannot receive any.
     pub(super) async fn open(
         to: &Arc<QuicNode>,
+        ports: Ports,
         failed_routes: &FailedRoutes,
         make: MakePairs<P>,
         purpose: Purpose,
     ) -> Result<Option<Self>, NodeFault> {
-        let ports = Ports::of(to).await?;
         let rails = ports.open_rails(to, failed_routes, make, purpose).await?;
         Ok((!rails.is_empty()).then(|| Self {
             ports,
