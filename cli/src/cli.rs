@@ -3,8 +3,10 @@
 use std::ffi::OsString;
 
 use clap::error::ErrorKind;
+use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use mneme_admin::text;
+use mneme_client::limits::DEADLINE_DEFAULT;
 use mneme_client::{ClientError, Span};
 
 use crate::commands::{
@@ -89,18 +91,13 @@ enum Command {
 /// prints at most one line of error. Call it only once per process, because it sets up logging.
 #[must_use]
 pub fn run(arguments: Vec<OsString>) -> u8 {
-    let (cli, file) = match parse(&arguments) {
+    let (cli, session) = match parse(&arguments) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
     if let Err(why) = start_log(&cli) {
         return fail(USAGE, &format!("--log: {why}"));
     }
-    let session = Session {
-        json: cli.json,
-        file,
-        deadline: cli.deadline.map(|span| span.0),
-    };
     match dispatch(cli.command, &session) {
         Ok(()) => 0,
         Err(error) => {
@@ -130,7 +127,7 @@ fn tenant_note(error: &anyhow::Error, session: &Session) -> String {
 
 /// Parses the arguments, with defaults from the environment and the configuration file. Returns the
 /// exit code instead if there is nothing to run.
-fn parse(arguments: &[OsString]) -> Result<(Cli, Option<ConfigFile>), u8> {
+fn parse(arguments: &[OsString]) -> Result<(Cli, Session), u8> {
     let failed = |error: anyhow::Error| fail(FAILED, &line(&error));
     let file = ConfigFile::named(arguments).map_err(failed)?;
     let mut command = with_environment(Cli::command());
@@ -139,9 +136,19 @@ fn parse(arguments: &[OsString]) -> Result<(Cli, Option<ConfigFile>), u8> {
     }
     let parsed = without_urls(command)
         .try_get_matches_from(arguments)
-        .and_then(|matches| Cli::from_arg_matches(&matches));
+        .and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
     match parsed {
-        Ok(cli) => Ok((cli, file)),
+        Ok((cli, matches)) => {
+            let call_deadline = cli.deadline.map(|span| span.0);
+            let is_of_file = matches.value_source("deadline") == Some(ValueSource::DefaultValue);
+            let session = Session {
+                json: cli.json,
+                file,
+                call_deadline,
+                deadline: call_deadline.filter(|&given| !is_of_file || given != DEADLINE_DEFAULT),
+            };
+            Ok((cli, session))
+        }
         Err(error) if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             Err(fail(USAGE, "a command is missing; see --help"))
         }

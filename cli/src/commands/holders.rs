@@ -36,7 +36,7 @@ pub(super) fn wait(
         if holders.is_empty() {
             return Ok(());
         }
-        if session.deadline.is_some_and(|most| begun.elapsed() >= most) {
+        if (session.call_deadline).is_some_and(|most| begun.elapsed() >= most) {
             return Err(still_held(&holders).into());
         }
         std::thread::sleep(MOVES_POLL_INTERVAL);

@@ -62,7 +62,10 @@ pub struct Session {
     pub json: bool,
     /// The file that was named, if any.
     pub file: Option<ConfigFile>,
-    /// Deadline of a call, if one was given.
+    /// The deadline that the command line, the environment or the named file gives.
+    pub call_deadline: Option<Duration>,
+    /// The same if the user has chosen it. It then bounds long steps too. A file that only states
+    /// the default, as that of `mneme dev` does, has made no choice.
     pub deadline: Option<Duration>,
 }
 
@@ -116,7 +119,7 @@ impl Session {
     pub fn client_settings(&self) -> anyhow::Result<ClientSettings> {
         let mut settings = settings::client_settings(self.file.as_ref())?;
         settings.full_names = true;
-        if let Some(deadline) = self.deadline {
+        if let Some(deadline) = self.call_deadline {
             settings.config.deadline = deadline;
             settings.connect_deadline = Some(deadline.max(crate::limits::CONNECT_DEADLINE_MIN));
         }

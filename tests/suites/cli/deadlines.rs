@@ -2,7 +2,10 @@
 
 use std::net::UdpSocket;
 
-use mneme_tests::Mneme;
+use mneme_client::limits::DEADLINE_DEFAULT;
+use mneme_tests::files::write_filled_npy;
+use mneme_tests::limits::SOON;
+use mneme_tests::{Dev, Mneme, wait_until};
 use tempfile::TempDir;
 
 #[test]
@@ -23,4 +26,26 @@ fn the_deadline_bounds_connecting_to_a_silent_catalogue() {
     // A packet shows that the command failed while connecting, and not over its configuration.
     silent.set_nonblocking(true).unwrap();
     assert!(silent.recv(&mut [0; 2048]).is_ok(), "{output:#?}");
+}
+
+#[test]
+fn only_a_chosen_deadline_bounds_a_long_step() {
+    let dev = Dev::start();
+    let config = std::fs::read_to_string(dev.config()).unwrap();
+    assert_contains!(config, "deadline = \"5s\"");
+    let chosen = dev.path("chosen.toml");
+    std::fs::write(&chosen, config.replace("\"5s\"", "\"1s\"")).unwrap();
+    let file = dev.path("rows.npy");
+    write_filled_npy(&file, &[1000, 1], 1.0);
+    let line = ["import", "t", file.to_str().unwrap()];
+    dev.mneme().ok(&[line[0], line[1], line[2], "--create"]);
+
+    // After one import, the node refuses pushes for four default deadlines.
+    let rate = 1000 / (4 * DEADLINE_DEFAULT.as_secs());
+    dev.ok(&format!("tenant set default --rows-per-s {rate}"));
+    wait_until(SOON, "the rate limit", || {
+        let import = Mneme::on(chosen.clone()).run(&line);
+        import.stderr.contains("rows-per-s")
+    });
+    dev.mneme().ok(&line);
 }
