@@ -398,7 +398,18 @@ impl Import {
         if let Some(found) = listed {
             target::check_replacement(self, client, found, &mut source, progress)?;
         }
-        let (mark, table) = target::open(self, client, listed, &source)?;
+        let name = in_full(client, &self.name);
+        let is_marked = listed.is_none_or(|found| target::empties(self, found));
+        let (mark, table) = match target::open(self, client, listed, &source) {
+            Err(AdminError::Client { cause, .. })
+                if is_marked
+                    && (cause.is_deadline() || matches!(*cause, ClientError::Interrupted)) =>
+            {
+                let outcome = format!("table '{name}' may be empty and incomplete, import again");
+                return Err(AdminError::from(*cause).about(outcome));
+            }
+            opened => opened?,
+        };
         let removals = Removals::before_load(&table);
         let stored = target::fits_nodes(self, client, &source, &table)
             .map_err(|error| error.about(self.file.display()))
@@ -421,7 +432,7 @@ impl Import {
                     }
                 };
                 let warning = count_non_finite(&mut source, shape, assign, progress)?;
-                if listed.is_none_or(|found| target::empties(self, found)) {
+                if is_marked {
                     mark.clear(client, &self.name, &table, Vec::new())?;
                 } else {
                     mark.check_now(client, &table)?;
@@ -434,7 +445,6 @@ impl Import {
         } else if stored.is_err() && self.create {
             bulk::drop_if_unpublished(client, &self.name, &table);
         }
-        let name = in_full(client, &self.name);
         match stored {
             Err(error) if self.replace => {
                 let outcome = format!("table '{name}' was emptied and is incomplete, import again");

@@ -56,6 +56,31 @@ fn a_signal_ends_an_import_that_waits_for_a_node() {
 }
 
 #[test]
+fn an_import_that_is_stopped_while_it_creates_its_table_says_what_is_left() {
+    let fleet = Fleet::start(&[64]);
+    let (config, file) = (fleet.path("client.toml"), fleet.path("rows.npy"));
+    write_filled_npy(&file, &[100, 1], 1.0);
+    fleet.nodes[0].pause();
+    let [config, file] = [&config, &file].map(|path| path.to_str().unwrap());
+    let line = ["--config", config, "import", "t", file, "--create"];
+    let mut import = Process::start("the import", line);
+    wait_until(SOON, "the new table", || {
+        fleet.mneme().listed_table("t").is_some()
+    });
+    import.signal(Signal::TERM);
+    import.assert_fails(&["'default/t'", "import again"]);
+    fleet.nodes[0].resume();
+    wait_until(SOON, "the advice", || {
+        let again = fleet.mneme().run("import t rows.npy --create");
+        again.code == 0 || again.stderr.contains("--replace")
+    });
+    wait_until(SOON, "an import", || {
+        fleet.mneme().run("import t rows.npy --replace").code == 0
+    });
+    assert_eq!(Rows::open(&fleet.client(), "t").pull(&[99]), [1.0]);
+}
+
+#[test]
 fn an_import_that_loses_its_node_says_what_to_do() {
     let mut fleet = Fleet::start(&[64]);
     let client = fleet.client();
