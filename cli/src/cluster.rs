@@ -79,6 +79,8 @@ pub struct Cluster {
     catalogue: Members,
     nodes: Vec<(String, NodeHandle)>,
     config: PathBuf,
+    /// Whether the directory held no cluster before.
+    pub is_new: bool,
     /// Locked until the process ends or this is dropped.
     _lock: File,
 }
@@ -94,6 +96,7 @@ impl Cluster {
         let dir = &options.dir;
         private::directory(dir, is_own).with_context(|| dir.display().to_string())?;
         let lock = lock_soon(dir).await?;
+        let is_new = !dir.join("nodes").exists();
         let names = node_names(dir, options.nodes)?;
         let device = options.memory.iter().find(|pool| pool.device.is_some());
         if let Some(pool) = device.filter(|_| names.len() > 1) {
@@ -155,6 +158,7 @@ impl Cluster {
             catalogue,
             nodes,
             config,
+            is_new,
             _lock: lock,
         })
     }

@@ -155,8 +155,14 @@ async fn announce(
         console: console.map(str::to_owned),
         resp,
     };
+    // Not to stdout, where programs expect `ready` first.
+    if let Some(dir) = cluster.config().parent()
+        && cluster.is_new
+        && !session.json
+    {
+        print_stderr(&format!("made a new, empty cluster in {}", dir.display()));
+    }
     if let Some(url) = console.filter(|_| !session.json) {
-        // Not to stdout, where programs expect `ready` first.
         print_stderr(&format!("console {url}"));
     }
     session.print(&ready, || {

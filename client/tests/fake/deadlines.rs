@@ -106,5 +106,5 @@ async fn a_silent_node_costs_no_more_than_the_deadline() {
     }
     // If the deadline allows a whole connection attempt, the error suggests a cause.
     let error = rows(&table, &[1]).await.expect_err("nobody answers");
-    assert_contains!(error, "nobody listens there; start `mneme dev`");
+    assert_contains!(error, "nobody listens there; start `mneme dev`", "--data");
 }

@@ -142,7 +142,7 @@ pub fn unanswered(addr: impl fmt::Display) -> String {
             .is_ok_and(|at: SocketAddr| at.ip().is_loopback())
     };
     let rest = if addr.split(',').all(is_loopback) {
-        "; start `mneme dev` or the server again"
+        "; start `mneme dev` or the server again, with the same --data"
     } else {
         ", or a firewall drops UDP between here and there"
     };

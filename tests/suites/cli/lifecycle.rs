@@ -64,6 +64,16 @@ fn the_ready_line_names_the_configuration() {
     Mneme::new().ok(&["--config", &config, "status"]);
 }
 
+/// A user who has forgotten `--data` must not take the new cluster for the old one.
+#[test]
+fn dev_says_when_its_cluster_is_new() {
+    let mut dev = Dev::start();
+    let line = format!("new, empty cluster in {}", dev.folder().display());
+    assert_contains!(dev.process().stderr(), &line);
+    dev.restart_all();
+    assert!(!dev.process().stderr().contains("new, empty"));
+}
+
 /// The data directory belongs to one process at a time.
 #[test]
 fn a_second_dev_on_the_directory_is_refused() {

@@ -17,7 +17,11 @@ pub enum DataError {
         source: io::Error,
     },
     /// Another process has locked the directory.
-    #[error("{} is in use by another node: give each node a directory of its own", path.display())]
+    #[error(
+        "{} is in use by another node: to restart that node, stop it first; a further node needs \
+         a certificate and a directory of its own",
+        path.display()
+    )]
     Locked {
         /// The directory.
         path: PathBuf,

@@ -30,7 +30,9 @@ const TABLE: TableId = TableId(7);
 fn stored_tables_are_found_until_they_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(dir.path()).unwrap();
-    assert_matches!(DataDir::open(dir.path()), Err(DataError::Locked { .. }));
+    let refused = DataDir::open(dir.path()).unwrap_err();
+    assert_matches!(refused, DataError::Locked { .. });
+    assert!(refused.to_string().contains("stop it first"), "{refused}");
     data.put_table(&record(TABLE)).unwrap();
     let mutable = MutableRecord {
         began: Epoch(2),
