@@ -99,7 +99,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
         .context("no data directory: give --data DIR")?;
     run_to_end(async {
         let options = ClusterOptions {
-            dir,
+            dir: dir.clone(),
             nodes: args.nodes,
             members: args.members,
             listen: socket_addr(&args.listen).await?,
@@ -114,6 +114,9 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             () = &mut terminated => return Ok(()),
             started = Cluster::start(options) => started?,
         };
+        if cluster.is_new && !session.json {
+            print_stderr(&format!("made a new, empty cluster in {}", dir.display()));
+        }
         let gateway = args.resp.start(cluster.config());
         let ended = tokio::select! {
             () = terminated => Ok(()),
@@ -155,14 +158,8 @@ async fn announce(
         console: console.map(str::to_owned),
         resp,
     };
-    // Not to stdout, where programs expect `ready` first.
-    if let Some(dir) = cluster.config().parent()
-        && cluster.is_new
-        && !session.json
-    {
-        print_stderr(&format!("made a new, empty cluster in {}", dir.display()));
-    }
     if let Some(url) = console.filter(|_| !session.json) {
+        // Not to stdout, where programs expect `ready` first.
         print_stderr(&format!("console {url}"));
     }
     session.print(&ready, || {

@@ -72,6 +72,13 @@ fn dev_says_when_its_cluster_is_new() {
     assert_contains!(dev.process().stderr(), &line);
     dev.restart_all();
     assert!(!dev.process().stderr().contains("new, empty"));
+
+    // After a start that fails late, the next one finds a cluster.
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = taken.local_addr().expect("it is bound").to_string();
+    let folder = TempDir::new().expect("a directory");
+    let arguments = Dev::arguments(folder.path(), &["--resp".into(), address]);
+    Process::start("mneme dev", arguments).assert_fails(&["new, empty"]);
 }
 
 /// The data directory belongs to one process at a time.
