@@ -13,6 +13,7 @@ use mneme_proto::schema::{TableKind, TableSpec};
 use mneme_snapshot::Row;
 
 use super::{Batch, Keys, RowSink, RowSource, batch_ranges};
+use crate::incomplete::Mark;
 use crate::limits::SCAN_RESTARTS_PER_SHARD;
 
 /// The version that a table had before several calls read it.
@@ -217,10 +218,13 @@ pub(crate) fn assign_to<E: From<ClientError>>(
     }
 }
 
-/// Drops the table `created` after filling it has failed, unless it has a published version.
-/// Another caller may have published meanwhile, or our own publish may only have lost its reply.
-pub(crate) fn drop_if_unpublished(client: &Client, name: &str, created: &Table) {
-    let is_unused = |found: Table| found.id() == created.id() && found.map().generation.0 == 0;
+/// Drops the table `created` after filling it has failed, unless another command has taken it over
+/// or it has a published version. Another caller may have published meanwhile, or our own publish
+/// may only have lost its reply.
+pub(crate) fn drop_if_unpublished(client: &Client, name: &str, created: &Table, mark: Mark) {
+    let is_unused = |found: Table| {
+        found.id() == created.id() && found.map().generation.0 == 0 && mark.check(&found).is_ok()
+    };
     if client.table(name).is_ok_and(is_unused) {
         // The copy's own error matters more than a failure of this cleanup.
         let _ = client.drop_table(name);

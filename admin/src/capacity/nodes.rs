@@ -2,6 +2,7 @@
 //! memory in the cluster is not enough, because each key belongs to one particular node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, TableReport};
@@ -21,6 +22,7 @@ use mneme_proto::string_ids::KeyType;
 use super::free_memory::{await_heartbeats, check_needs, shortage};
 use super::quota::{mean_id_bytes, missing, quota_cost, with_ids, within_limits};
 use super::sizes::{page_bytes, takes_shards};
+use crate::progress::{OnProgress, Progress, report};
 use crate::text::{bytes, of};
 use crate::{AdminError, Refused, Views};
 
@@ -186,17 +188,24 @@ pub fn for_version<'k>(
         counts,
         id_bytes: 0,
     };
-    ensure_version_fits(client, table, &incoming, replace_previous)
+    let go_on = &mut |_| ControlFlow::Continue(());
+    ensure_version_fits(client, table, &incoming, replace_previous, go_on)
 }
 
-/// Like [`for_version`], for rows that are already counted.
+/// Like [`for_version`], for rows that are already counted. `progress` may stop it after the checks.
 pub(crate) fn ensure_version_fits(
     client: &Client,
     table: &Table,
     incoming: &Incoming,
     replace_previous: bool,
+    progress: OnProgress<'_>,
 ) -> Result<(), AdminError> {
     if let (_, Some(wanted)) = plan_version(client, table, incoming, replace_previous, &[])? {
+        report(
+            progress,
+            Progress::new(0, incoming.rows),
+            AdminError::Interrupted,
+        )?;
         table.release_previous()?;
         // A node releases memory only after its readers are gone, so this check may fail too early.
         // The nodes check again when the load begins.

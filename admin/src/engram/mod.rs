@@ -291,11 +291,7 @@ impl EngramImport {
         let mark = Mark::OF_NEW_TABLE;
         bulk::copy(source, &mut bulk::assign_to(&table, settings), progress)
             .and_then(|()| Ok(mark.clear(client, name, &table, Vec::new())?))
-            .inspect_err(|_| {
-                if !mark.is_lost(client, name) {
-                    bulk::drop_if_unpublished(client, name, &table);
-                }
-            })
+            .inspect_err(|_| bulk::drop_if_unpublished(client, name, &table, mark))
     }
 }
 

@@ -129,6 +129,8 @@ impl<'a> TableErasure<'a> {
         } else {
             Vec::new()
         };
+        // The search may have taken long, and nothing has been deleted yet.
+        report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
         for load in std::mem::take(&mut releases.loads) {
             if self.abandon(load, left)? {
                 self.done.ended_loads.push(load.0);

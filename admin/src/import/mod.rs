@@ -443,7 +443,7 @@ impl Import {
         {
             return Err(mneme_client::Refusal::taken_over(&table.spec()).into());
         } else if stored.is_err() && self.create {
-            bulk::drop_if_unpublished(client, &self.name, &table);
+            bulk::drop_if_unpublished(client, &self.name, &table, mark);
         }
         match stored {
             Err(error) if self.replace => {

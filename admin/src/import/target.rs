@@ -17,7 +17,7 @@ use super::source::FileRows;
 use crate::capacity::{self, Incoming, check_cluster};
 use crate::error::{check_not_cache, check_same_tier, table_conflict};
 use crate::incomplete::{Mark, option};
-use crate::progress::OnProgress;
+use crate::progress::{OnProgress, Progress, report};
 use crate::{AdminError, Refused, bulk};
 
 /// Checks that the rows fit the cluster and the table's limits. Changes nothing.
@@ -88,7 +88,8 @@ fn counted_rows(import: &Import, spec: &TableSpec, source: &FileRows) -> u64 {
 }
 
 /// If the import will delete existing rows, reads the whole source first and checks again that it
-/// fits. Some faults of a file show only when its rows are read. Changes nothing.
+/// fits. Some faults of a file show only when its rows are read. Changes nothing, and ends by
+/// asking `progress`, so that a signal during the checks keeps the rows.
 pub(super) fn check_replacement(
     import: &Import,
     client: &Client,
@@ -101,7 +102,9 @@ pub(super) fn check_replacement(
     }
     bulk::check_readable(source, progress)?;
     capacity::await_heartbeats(client)?;
-    fits(import, client, Some(found), source)
+    fits(import, client, Some(found), source)?;
+    let start = Progress::new(0, source.rows());
+    report(progress, start, AdminError::Interrupted)
 }
 
 /// Checks that what the import adds to an existing table fits the quota of its tenant.

@@ -294,11 +294,13 @@ impl<'a> NewVersion<'a> {
         if reads_all && source.merged().is_some() {
             capacity::scrub_if_on_disk(self.client, table)?;
         }
-        let start = Progress::new(0, incoming.rows);
-        if reads_all {
-            progress::report(progress, start, AdminError::Interrupted)?;
-        }
-        let fits = capacity::ensure_version_fits(self.client, table, &incoming, replace_previous);
+        let fits = capacity::ensure_version_fits(
+            self.client,
+            table,
+            &incoming,
+            replace_previous,
+            progress,
+        );
         fits.map_err(|error| {
             let context = self.file.clone().into_iter().chain(staged_line(table));
             context.fold(error, AdminError::about)

@@ -11,6 +11,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::{Published, check_erasures};
 use crate::definition::Meaning;
+use crate::incomplete::Mark;
 use crate::limits::{PUBLISH_TRIES, SWITCHED_REPLICAS_MAX};
 use crate::{AdminError, bulk};
 
@@ -99,7 +100,8 @@ impl Drop for Loaded<'_> {
             // An older catalogue has published it alone, and a first version has no rollback.
             let _ = self.client.drop_table(&self.report.table);
         } else if let Ok(false) = has_other_rows(self.client, &self.table, Some(self.switch.to)) {
-            bulk::drop_if_unpublished(self.client, &self.report.table, &self.table);
+            let unmarked = Mark::default();
+            bulk::drop_if_unpublished(self.client, &self.report.table, &self.table, unmarked);
         }
     }
 }

@@ -7,7 +7,7 @@ use mneme_admin::{Export, Import};
 use mneme_tests::files::write_filled_npy;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
-use mneme_tests::{Fleet, Process, Signal, wait_until};
+use mneme_tests::{Fleet, Process, Signal, http, wait_until};
 
 fn is_marked(fleet: &Fleet) -> bool {
     fleet.ok("table describe t")["restoring"] == true
@@ -44,15 +44,14 @@ fn a_signal_ends_an_import_that_waits_for_a_node() {
     let config = fleet.path("client.toml");
     let [config, file] = [&config, &file].map(|path| path.to_str().unwrap());
     let line = ["--config", config, "import", "new", file, "--create"];
+    let series = "mneme_tenant_throttled_total{tenant=\"default\"}";
+    let throttled = || http::series(&fleet.metrics(), series);
+    let before = throttled();
     let mut import = Process::start("the import", line);
-    let is_there = || fleet.mneme().listed_table("new").is_some();
-    wait_until(SOON, "the new table", is_there);
-    wait_until(SOON, "its shards", || {
-        fleet.mneme().table_state("new") == "mutable"
-    });
+    wait_until(SOON, "a push that waits", || throttled() > before);
     import.signal(Signal::TERM);
-    import.assert_fails(&["interrupted", "again"]);
-    assert!(!is_there());
+    import.assert_fails(&["the call was interrupted", "again"]);
+    assert!(fleet.mneme().listed_table("new").is_none());
 }
 
 #[test]
@@ -63,12 +62,12 @@ fn an_import_that_is_stopped_while_it_creates_its_table_says_what_is_left() {
     fleet.nodes[0].pause();
     let [config, file] = [&config, &file].map(|path| path.to_str().unwrap());
     let line = ["--config", config, "import", "t", file, "--create"];
-    let mut import = Process::start("the import", line);
+    let mut import = Process::start("the import", [&line[..], &["--deadline=10m"]].concat());
     wait_until(SOON, "the new table", || {
         fleet.mneme().listed_table("t").is_some()
     });
     import.signal(Signal::TERM);
-    import.assert_fails(&["'default/t'", "import again"]);
+    import.assert_fails(&["'default/t'", "import again", "interrupted"]);
     fleet.nodes[0].resume();
     wait_until(SOON, "the advice", || {
         let again = fleet.mneme().run("import t rows.npy --create");

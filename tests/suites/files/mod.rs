@@ -4,6 +4,7 @@
 mod foreign;
 mod interrupted;
 mod keys;
+mod last_checks;
 mod options;
 mod refused;
 mod resized;

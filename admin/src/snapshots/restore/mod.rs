@@ -268,9 +268,9 @@ impl Restore {
         });
         for (target, options) in order {
             room.take(client, target.copy_bytes())?;
-            // The last check before a table is emptied.
+            // An erasure may have come while the snapshot was verified or other tables were filled.
             loader::check_erasures(client, &target.erasures)?;
-            let table = target.open(client, by_turns)?;
+            let table = target.open(client, by_turns, filler.tally.shown(progress))?;
             if target.existing.is_none() {
                 // A new table takes over the last erasure of a dropped one.
                 target.began = Began::of(&table.map());

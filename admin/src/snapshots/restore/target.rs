@@ -507,11 +507,13 @@ impl<'a> Target<'a> {
     }
 
     /// Creates or empties the table, so that it can take the rows. `follows_publish` says that
-    /// other tables may just have freed the memory for them.
+    /// other tables may just have freed the memory for them. `go_on` is the last check before rows
+    /// are deleted.
     pub(super) fn open(
         &mut self,
         client: &Client,
         follows_publish: bool,
+        go_on: impl FnOnce() -> Result<(), SnapshotError>,
     ) -> Result<Table, SnapshotError> {
         let name = &self.name;
         let table = match &self.existing {
@@ -526,6 +528,7 @@ impl<'a> Target<'a> {
                 // Verifying may have taken long, and the tables before this one have taken memory.
                 check_name(client, table)?;
                 self.check_nodes(client, table)?;
+                go_on()?;
                 if !self.is_gone && self.gives_optimizer_to(&table.spec()) {
                     client.set_table(name, &self.spec.optimizer.to_set())?;
                 }

@@ -1,0 +1,137 @@
+//! A command that is stopped during its last checks deletes nothing.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, Ordering};
+use std::time::Instant;
+
+use mneme_admin::limits::HEARTBEATS_ASKED_EVERY;
+use mneme_admin::snapshots::{Place, Restore};
+use mneme_admin::{Erase, Import, Progress, RowKeys};
+use mneme_client::SharedInterrupt;
+use mneme_tests::files::write_filled_npy;
+use mneme_tests::folder::connect_with;
+use mneme_tests::rows::Rows;
+use mneme_tests::{Fleet, Signal};
+use rustix::process::{Pid, kill_process};
+
+/// A cluster with the files `1.npy` to `3.npy`, whose values are their numbers.
+fn start() -> Fleet {
+    let fleet = Fleet::start(&[64]);
+    for value in 1..=3_u8 {
+        let file = fleet.path(&format!("{value}.npy"));
+        write_filled_npy(&file, &[100, 1], value.into());
+    }
+    fleet
+}
+
+fn value(fleet: &Fleet) -> f32 {
+    Rows::open(&fleet.client(), "t").pull(&[99])[0]
+}
+
+/// A signal that comes right after the first report for which `is_last` holds.
+fn signal_after(is_last: fn(Progress) -> bool) -> impl FnMut(Progress) -> ControlFlow<()> {
+    let mut next = ControlFlow::Continue(());
+    move |now| {
+        let answer = next;
+        if is_last(now) {
+            next = ControlFlow::Break(());
+        }
+        answer
+    }
+}
+
+/// A signal that comes while an import waits for heartbeats, after it has read its file.
+fn signal_during_the_wait() -> impl FnMut(Progress) -> ControlFlow<()> {
+    let mut read = None;
+    move |_| {
+        if read.get_or_insert_with(Instant::now).elapsed() < HEARTBEATS_ASKED_EVERY {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    }
+}
+
+#[test]
+fn a_stopped_import_does_not_empty_its_table() {
+    let fleet = start();
+    fleet.ok("import t 1.npy --create");
+    let import = Import::new("t", fleet.path("2.npy")).replace(true);
+    let client = fleet.client();
+    let checked = import.check(&client).unwrap();
+    checked.store(&mut signal_during_the_wait()).unwrap_err();
+    assert_eq!(value(&fleet), 1.0);
+}
+
+#[test]
+fn a_stopped_import_keeps_the_previous_version() {
+    let fleet = start();
+    fleet.ok("import t 1.npy --create --seal");
+    fleet.ok("import t 2.npy --seal");
+    let import = Import::new("t", fleet.path("3.npy"))
+        .seal(true)
+        .replace_previous(true);
+    let client = fleet.client();
+    let checked = import.check(&client).unwrap();
+    checked.store(&mut signal_during_the_wait()).unwrap_err();
+    fleet.ok("table rollback t");
+    assert_eq!(value(&fleet), 1.0);
+}
+
+#[test]
+fn a_stopped_restore_does_not_empty_its_table() {
+    let fleet = start();
+    fleet.ok("import t 1.npy --create");
+    fleet.ok("snapshot create t --to ./saved");
+    fleet.ok("import t 2.npy");
+    let restore = Restore::new(Place::Directory(fleet.path("saved"))).replace(true);
+    let mut signal = signal_after(|verified| verified.done_rows == verified.total_rows);
+    let stopped = restore.run_with(&fleet.client(), &mut signal).unwrap_err();
+    assert_contains!(stopped.to_string(), "nothing was restored");
+    assert_eq!(value(&fleet), 2.0);
+}
+
+#[test]
+fn a_stopped_erasure_keeps_the_previous_version() {
+    let fleet = start();
+    std::fs::write(fleet.path("1.csv"), "key,value\n99,1\n").unwrap();
+    std::fs::write(fleet.path("2.csv"), "key,value\n7,2\n").unwrap();
+    fleet.ok("import t 1.csv --create --seal");
+    fleet.ok("import t 2.csv --seal");
+    // Only the previous version has this key, so the search is the erasure's last long step.
+    let erase = Erase::new(["t"]).keys(RowKeys::from(vec![99]));
+    let stopped = erase.run_with(&fleet.client(), &mut signal_after(|_| true));
+    stopped.unwrap_err();
+    fleet.ok("table rollback t");
+    assert_eq!(value(&fleet), 1.0);
+}
+
+#[test]
+fn a_cleanup_that_loses_the_catalogue_keeps_the_rows_of_another_import() {
+    let fleet = start();
+    let catalogue = Pid::from_raw(fleet.meta.pid() as i32).unwrap();
+    // Two calls to the paused catalogue fail, and it answers the third.
+    let calls_to_fail = Arc::new(AtomicI32::new(-1));
+    let left = Arc::clone(&calls_to_fail);
+    let interrupt = SharedInterrupt::new(move || {
+        let left = left.fetch_sub(1, Ordering::Relaxed);
+        if left == 0 {
+            kill_process(catalogue, Signal::CONT).unwrap();
+        }
+        left > 0
+    });
+    let client = connect_with(&fleet.path("client.toml"), |config| {
+        config.shared_interrupt = Some(interrupt);
+    });
+    let import = Import::new("t", fleet.path("1.npy")).create(true);
+    let stored = import.check(&client).unwrap().store(&mut |_| {
+        fleet.ok("import t 2.npy --replace");
+        fleet.meta.pause();
+        calls_to_fail.store(2, Ordering::Relaxed);
+        ControlFlow::Break(())
+    });
+    stored.unwrap_err();
+    fleet.meta.resume();
+    assert_eq!(value(&fleet), 2.0);
+}
