@@ -363,6 +363,7 @@ impl<'a> TableErasure<'a> {
                 staged.retain(|own| releases.staged.contains(&own.generation));
                 let previous = releases.previous.is_some();
                 capacity::check_version_room(client, table, &rows.incoming, previous, &staged)?;
+                report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
                 self.release_versions(releases, left)?;
                 self.warnings.push(format!(
                     "table '{}' has no room for one more version, so its other versions with \

@@ -25,7 +25,7 @@ use mneme_snapshot::{Row, RowHashes};
 use super::{Import, Imported};
 use crate::bulk::{self, Batch, ConvertedRows, Converter, RowSink, RowSource, elements};
 use crate::incomplete::Mark;
-use crate::progress::OnProgress;
+use crate::progress::{OnProgress, Progress, report};
 use crate::version::{self, Began, MergedRows, NewVersion, Target};
 use crate::{AdminError, Published, Removals, capacity, keyed};
 
@@ -288,6 +288,8 @@ impl Delta {
             for batch in self.batches() {
                 let deleted = keys.select(batch.filter(|at| self.changes.deleted[*at]));
                 if !deleted.numbers.is_empty() {
+                    let start = Progress::new(0, assigned.total_rows());
+                    report(progress, start, AdminError::Interrupted)?;
                     let settings = settings(false);
                     keyed::push(table, PushMode::Delete, &deleted, Values::None, settings)?;
                 }

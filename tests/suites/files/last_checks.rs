@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use mneme_admin::limits::HEARTBEATS_ASKED_EVERY;
 use mneme_admin::snapshots::{Place, Restore};
-use mneme_admin::{Erase, Import, Progress, RowKeys};
+use mneme_admin::{AdminError, Erase, Import, Progress, RowKeys};
 use mneme_client::SharedInterrupt;
 use mneme_tests::files::write_filled_npy;
 use mneme_tests::folder::connect_with;
@@ -30,7 +30,9 @@ fn value(fleet: &Fleet) -> f32 {
 }
 
 /// A signal that comes right after the first report for which `is_last` holds.
-fn signal_after(is_last: fn(Progress) -> bool) -> impl FnMut(Progress) -> ControlFlow<()> {
+fn signal_after(
+    mut is_last: impl FnMut(Progress) -> bool,
+) -> impl FnMut(Progress) -> ControlFlow<()> {
     let mut next = ControlFlow::Continue(());
     move |now| {
         let answer = next;
@@ -41,16 +43,17 @@ fn signal_after(is_last: fn(Progress) -> bool) -> impl FnMut(Progress) -> Contro
     }
 }
 
-/// A signal that comes while an import waits for heartbeats, after it has read its file.
+/// A signal that comes between two reports, while the command waits for heartbeats.
 fn signal_during_the_wait() -> impl FnMut(Progress) -> ControlFlow<()> {
-    let mut read = None;
-    move |_| {
-        if read.get_or_insert_with(Instant::now).elapsed() < HEARTBEATS_ASKED_EVERY {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
+    let mut last = None;
+    move |_| match last.replace(Instant::now()) {
+        Some(last) if last.elapsed() >= HEARTBEATS_ASKED_EVERY => ControlFlow::Break(()),
+        _ => ControlFlow::Continue(()),
     }
+}
+
+fn assert_interrupted<T>(ended: Result<T, AdminError>) {
+    assert_contains!(ended.map(drop).unwrap_err().to_string(), "interrupted");
 }
 
 #[test]
@@ -60,7 +63,7 @@ fn a_stopped_import_does_not_empty_its_table() {
     let import = Import::new("t", fleet.path("2.npy")).replace(true);
     let client = fleet.client();
     let checked = import.check(&client).unwrap();
-    checked.store(&mut signal_during_the_wait()).unwrap_err();
+    assert_interrupted(checked.store(&mut signal_during_the_wait()));
     assert_eq!(value(&fleet), 1.0);
 }
 
@@ -74,7 +77,7 @@ fn a_stopped_import_keeps_the_previous_version() {
         .replace_previous(true);
     let client = fleet.client();
     let checked = import.check(&client).unwrap();
-    checked.store(&mut signal_during_the_wait()).unwrap_err();
+    assert_interrupted(checked.store(&mut signal_during_the_wait()));
     fleet.ok("table rollback t");
     assert_eq!(value(&fleet), 1.0);
 }
@@ -82,7 +85,7 @@ fn a_stopped_import_keeps_the_previous_version() {
 #[test]
 fn a_stopped_restore_does_not_empty_its_table() {
     let fleet = start();
-    fleet.ok("import t 1.npy --create");
+    fleet.ok("import t 1.npy --create --shards 1");
     fleet.ok("snapshot create t --to ./saved");
     fleet.ok("import t 2.npy");
     let restore = Restore::new(Place::Directory(fleet.path("saved"))).replace(true);
@@ -101,9 +104,46 @@ fn a_stopped_erasure_keeps_the_previous_version() {
     fleet.ok("import t 2.csv --seal");
     // Only the previous version has this key, so the search is the erasure's last long step.
     let erase = Erase::new(["t"]).keys(RowKeys::from(vec![99]));
-    let stopped = erase.run_with(&fleet.client(), &mut signal_after(|_| true));
-    stopped.unwrap_err();
+    assert_interrupted(erase.run_with(&fleet.client(), &mut signal_after(|_| true)));
     fleet.ok("table rollback t");
+    assert_eq!(value(&fleet), 1.0);
+}
+
+#[test]
+fn a_stopped_erasure_deletes_no_version_for_room() {
+    let fleet = start();
+    fleet.ok("tenant create red");
+    write_filled_npy(&fleet.path("1.npy"), &[1024, 256], 1.0);
+    fleet.ok("import red/t 1.npy --create --seal --shards 1");
+    fleet.ok("import red/t 1.npy --seal");
+    fleet.ok("tenant set red --max-bytes 2560KiB");
+    let erase = Erase::new(["red/t"]).keys(RowKeys::from(vec![0]));
+    // It reports before and after its search, and when it plans the new version.
+    let mut reports = 1..;
+    let mut signal = signal_after(|_| reports.next() == Some(3));
+    assert_interrupted(erase.run_with(&fleet.client(), &mut signal));
+    assert_eq!(fleet.ok("table describe red/t")["previous_generation"], 1);
+    assert_contains!(
+        fleet.ok("table erase red/t --keys 0")["warnings"],
+        "no room"
+    );
+}
+
+#[test]
+fn a_stopped_delta_deletes_no_row() {
+    let fleet = start();
+    std::fs::write(fleet.path("1.csv"), "key,value\n7,2\n99,1\n").unwrap();
+    fleet.ok("import source 1.csv --create");
+    fleet.ok("snapshot create source --to ./saved --name a");
+    fleet.ok("table erase source --keys 99");
+    fleet.ok("push source --mode assign --keys 7 --values [[3]]");
+    fleet.ok("snapshot create source --to ./saved --name b");
+    fleet.ok("export source ab.parquet --since ./saved@a --until ./saved@b");
+    fleet.ok("snapshot restore ./saved@a --as t");
+    let import = Import::new("t", fleet.path("ab.parquet")).delta(true);
+    let client = fleet.client();
+    let checked = import.check(&client).unwrap();
+    assert_interrupted(checked.store(&mut |_| ControlFlow::Break(())));
     assert_eq!(value(&fleet), 1.0);
 }
 
