@@ -1,10 +1,11 @@
 //! `mneme dev`: a whole cluster in one process.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
+use mneme_client::discovery::last_dev;
 use mneme_console::{Console, ConsoleSettings};
 use mneme_gateway::Gateway;
 use mneme_memory::PoolSpec;
@@ -93,6 +94,8 @@ struct HttpLine {
 /// # Errors
 /// No data directory is known, the cluster cannot start, or one of its nodes or members fails.
 pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
+    // A user who gives no directory may have forgotten that of the last cluster.
+    let last = last_dev().filter(|config| args.data.is_none() && config.exists());
     let dir = args
         .data
         .or_else(|| Some(data_dir()?.join("dev")))
@@ -115,7 +118,15 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             started = Cluster::start(options) => started?,
         };
         if cluster.is_new && !session.json {
-            print_stderr(&format!("made a new, empty cluster in {}", dir.display()));
+            let mut line = format!("made a new, empty cluster in {}", dir.display());
+            if let Some(last) = last
+                .as_deref()
+                .and_then(Path::parent)
+                .filter(|last| *last != dir)
+            {
+                line += &format!("; to use the last one, give --data {}", last.display());
+            }
+            print_stderr(&line);
         }
         let gateway = args.resp.start(cluster.config());
         let ended = tokio::select! {

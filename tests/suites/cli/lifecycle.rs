@@ -81,6 +81,22 @@ fn dev_says_when_its_cluster_is_new() {
     Process::start("mneme dev", arguments).assert_fails(&["new, empty"]);
 }
 
+#[test]
+fn a_new_dev_without_data_names_the_directory_of_the_last_one() {
+    let (state, data) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let start = |more: &[&str]| {
+        let state = format!("XDG_STATE_HOME={}", state.path().display());
+        let program = binary().display().to_string();
+        let line = [&state, &program, "dev", "--listen", "127.0.0.1:0"];
+        let mut dev = Process::of(Path::new("env"), "mneme dev", [&line, more].concat());
+        dev.line("ready config=");
+        dev.stderr()
+    };
+    let data = data.path().to_str().unwrap();
+    assert!(!start(&["--data", data]).contains("--data"));
+    assert_contains!(start(&[]), &format!("--data {data}"));
+}
+
 /// The data directory belongs to one process at a time.
 #[test]
 fn a_second_dev_on_the_directory_is_refused() {
