@@ -20,8 +20,8 @@ pub use convert::{Quantized, elements};
 pub(crate) use spool::{SpooledRows, is_key_gone};
 pub(crate) use steps::ForeignSteps;
 pub(crate) use table::{
-    PulledRows, ReadVersion, assign_to, drop_if_unpublished, pull_options, push_settings,
-    record_bytes, scan_all, scanned_entries, scanned_rows, sorted_keys,
+    NO_PATH, PulledRows, ReadVersion, assign_to, check_path, drop_if_unpublished, pull_options,
+    push_settings, record_bytes, scan_all, scanned_entries, scanned_rows, sorted_keys,
 };
 
 /// Takes the batches of a source. An error ends the copy.

@@ -1,14 +1,16 @@
 //! A table as the source of rows, and a mutable table as their sink.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use mneme_client::blocking::{Client, Scan, Table};
 use mneme_client::{
-    ClientError, PullOptions, PushMode, PushOptions, PushSettings, Refusal, ScanRows, Status,
-    TableMap, Values,
+    ClientError, NodeFault, PathChoice, PullOptions, PushMode, PushOptions, PushSettings, Refusal,
+    ScanRows, Status, TableMap, UnavailableKeys, Values,
 };
 use mneme_files::{Entry, FileError, Order, Sorter, Spool};
+use mneme_proto::mix64::shard_of_key;
 use mneme_proto::schema::{TableKind, TableSpec};
 use mneme_snapshot::Row;
 
@@ -187,6 +189,37 @@ pub(crate) fn pull_options(with_state: bool, deadline: Option<Duration>) -> Pull
         with_state,
         deadline,
         ..PullOptions::default()
+    }
+}
+
+/// What to say before an error of [`check_path`].
+pub(crate) const NO_PATH: &str =
+    "the rows cannot be sent until the configured `path` works or is `auto`";
+
+/// Fails if the client insists on a path that a node of the table lacks, so that no rows are
+/// deleted for others that cannot be sent. It pulls one row from each node.
+pub(crate) fn check_path(client: &Client, table: &Table) -> Result<(), ClientError> {
+    if matches!(client.config().path, PathChoice::Auto | PathChoice::Quic) {
+        return Ok(());
+    }
+    let map = table.map();
+    let key_in = |shard| match map.spec.dense_layout() {
+        Some(rows) => (rows.rows_of_shard(shard) > 0).then(|| rows.row_of(shard, 0)),
+        None => (0..u64::MAX).find(|&key| shard_of_key(key, map.spec.shards) == shard),
+    };
+    let mut nodes = BTreeSet::new();
+    let shards = (0..).zip(&map.shards);
+    let shards = shards.filter(|(_, set)| nodes.insert(set.replicas.first().map(|own| own.node)));
+    let keys = Vec::from_iter(shards.filter_map(|(shard, _)| key_in(shard)));
+    let options = PullOptions::default();
+    let mut rows = vec![0; keys.len() * table.pulled_row_bytes(&options)];
+    let has_no_path = |keys: &UnavailableKeys| matches!(keys.why, NodeFault::NoPath { .. });
+    match table.pull(&keys, &mut rows, &options) {
+        Err(ClientError::Unavailable(keys)) if keys.faults.iter().any(has_no_path) => {
+            Err(ClientError::Unavailable(keys))
+        }
+        // Lost or incomplete rows are a reason to replace them.
+        _ => Ok(()),
     }
 }
 

@@ -51,6 +51,10 @@ pub(super) fn fits(
         checked.map_err(|refusal| refusal.of_table(&import.name))?;
     }
     check_same_tier(&table.map(), import.tier)?;
+    if import.replace || import.version.replace_previous {
+        let checked = bulk::check_path(client, &table);
+        checked.map_err(|error| AdminError::from(error).about(bulk::NO_PATH))?;
+    }
     if import.merge {
         // Its size is known only once its keys are looked up. The loader checks it then.
         return Ok(());

@@ -261,11 +261,23 @@ impl<'a> NewVersion<'a> {
             // Record the metadata now, so that the first readers see it.
             loaded.record_meaning();
         }
-        let mut load = self.begin(source, &loaded.table, progress)?;
+        let (table, previous) = (loaded.table.clone(), loaded.table.map().previous);
+        let warn_of_release = |_: &AdminError| {
+            let is_gone = previous.0 != 0 && table.map().previous.0 == 0;
+            if is_gone && self.options.replace_previous {
+                tracing::warn!(
+                    "version {previous} of table '{}' was deleted for room, so the table has no \
+                     rollback until its next publish",
+                    table.spec().full_name()
+                );
+            }
+        };
+        let mut load = (self.begin(source, &table, progress)).inspect_err(warn_of_release)?;
         match self.complete(source, origin.sources, &mut load, &mut loaded, progress) {
             Ok(replicas) => loaded.switch.replicas = replicas,
             Err(error) => {
                 load.loader.abandon();
+                warn_of_release(&error);
                 return Err(loaded.explain(error));
             }
         }

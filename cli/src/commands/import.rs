@@ -3,9 +3,11 @@
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use clap::Args;
-use mneme_admin::{Import, OnDuplicate, RowKeys};
+use mneme_admin::{AdminError, Import, OnDuplicate, RowKeys};
 use mneme_client::blocking::Client;
+use mneme_client::{ClientError, Refusal};
 use mneme_proto::quantization::Quantization;
 use mneme_proto::schema::{Dtype, KeyType, TierChoice};
 
@@ -242,7 +244,38 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
         .deadline(session.deadline);
     let checked = import.check(&client)?;
     // Until here a signal ends the process at once, because there is nothing to undo.
-    let imported = interruptible_by(&interrupt, session, |show| checked.store(show))?;
+    let imported = interruptible_by(&interrupt, session, |show| {
+        checked.store(show).map_err(|error| match error {
+            AdminError::Interrupted => {
+                interrupted(&client, command).unwrap_or_else(|| error.into())
+            }
+            other => anyhow::Error::from(other),
+        })
+    })?;
     client.close();
     session.print(&imported, || imported.text())
+}
+
+/// The error of an interrupted import, if the table's state tells what has become of its rows.
+fn interrupted(client: &Client, command: &ImportCommand) -> Option<anyhow::Error> {
+    let args = &command.args;
+    let map = match client.table(&args.name) {
+        Err(ClientError::Refused(Refusal::UnknownTable { .. })) => {
+            return Some(anyhow!("the import was interrupted, and has left no table"));
+        }
+        found => found.ok()?.map(),
+    };
+    let outcome = if args.seal || map.generation.0 != 0 {
+        "serves the same rows as before, because no version was published"
+    } else if map.options.restoring {
+        "is incomplete and refuses pulls: import again with --replace"
+    } else if command.replace || command.dry_run {
+        "keeps its rows"
+    } else {
+        "may have some of the file's rows: import again for the others"
+    };
+    let name = map.spec.full_name();
+    Some(anyhow!(
+        "the import was interrupted, and table '{name}' {outcome}"
+    ))
 }

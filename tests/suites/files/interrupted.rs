@@ -260,3 +260,35 @@ fn a_reset_keeps_a_running_import_from_completing_its_table() {
     let completed = client.set_table("t", &complete);
     assert_contains!(completed.unwrap_err().to_string(), "taken it over");
 }
+
+/// The file has several chunks, and the rate limit holds each for a moment.
+#[test]
+fn a_stopped_import_says_what_has_become_of_its_table() {
+    let fleet = Fleet::start(&[256]);
+    let (config, file) = (fleet.path("client.toml"), fleet.path("rows.npy"));
+    write_filled_npy(&file, &[40_000, 256], 1.0);
+    fleet.ok("import t rows.npy --create");
+    fleet.ok("import sealed rows.npy --create --seal");
+    fleet.ok("import sealed rows.npy --seal");
+    let [config, file] = [&config, &file].map(|path| path.to_str().unwrap());
+    let stop = |options: &[&str], is_time: &dyn Fn() -> bool, parts: &[&str]| {
+        let line = [&["--config", config, "import"], options, &[file]].concat();
+        let mut import = Process::start("the import", line);
+        wait_until(SOON, "the moment for the signal", is_time);
+        import.signal(Signal::TERM);
+        import.assert_fails(parts);
+    };
+    fleet.ok("tenant set default --rows-per-s 4000");
+    let has_no_rollback = || fleet.ok("table describe sealed")["previous_generation"] == 0;
+    let parts = ["interrupted", "no version was published", "no rollback"];
+    stop(
+        &["--seal", "--replace-previous", "sealed"],
+        &has_no_rollback,
+        &parts,
+    );
+    stop(
+        &["--replace", "t"],
+        &|| is_marked(&fleet),
+        &["interrupted", "'default/t'", "incomplete"],
+    );
+}

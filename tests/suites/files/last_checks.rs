@@ -1,4 +1,4 @@
-//! A command that is stopped during its last checks deletes nothing.
+//! A command deletes nothing if it is stopped during its last checks, or cannot send its rows.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use mneme_client::SharedInterrupt;
 use mneme_tests::files::write_filled_npy;
 use mneme_tests::folder::connect_with;
 use mneme_tests::rows::Rows;
-use mneme_tests::{Fleet, Signal};
+use mneme_tests::{Fleet, Mneme, Signal};
 use rustix::process::{Pid, kill_process};
 
 /// A cluster with the files `1.npy` to `3.npy`, whose values are their numbers.
@@ -174,4 +174,36 @@ fn a_cleanup_that_loses_the_catalogue_keeps_the_rows_of_another_import() {
     stored.unwrap_err();
     fleet.meta.resume();
     assert_eq!(value(&fleet), 2.0);
+}
+
+#[test]
+fn a_required_path_that_does_not_exist_is_noticed_before_rows_are_deleted() {
+    let fleet = start();
+    std::fs::write(fleet.path("ids.csv"), "id,value\nu7,2\n").unwrap();
+    fleet.ok("import t 1.npy --create");
+    fleet.ok("import ids ids.csv --create");
+    fleet.ok("import sealed 1.npy --create --seal");
+    fleet.ok("import sealed 2.npy --seal");
+    fleet.ok("snapshot create t --to ./saved");
+    let config = std::fs::read_to_string(fleet.path("client.toml")).unwrap();
+    std::fs::write(
+        fleet.path("rdma.toml"),
+        config + "path = 'rdma'\nrdma = 'absent0'\n",
+    )
+    .unwrap();
+    let insisting = Mneme::on(fleet.path("rdma.toml")).in_folder(fleet.folder());
+    for line in [
+        "import t 3.npy --replace",
+        "import ids ids.csv --replace",
+        "import sealed 3.npy --seal --replace-previous",
+        "snapshot restore ./saved --replace",
+        "snapshot restore ./saved --as sealed --seal --replace --replace-previous",
+    ] {
+        for more in ["", "--dry-run"] {
+            insisting.refused(1, &format!("{line} {more}"), &["no `rdma` path", "`auto`"]);
+        }
+    }
+    assert_eq!(value(&fleet), 1.0);
+    assert_ne!(fleet.ok("table describe ids")["restoring"], true);
+    fleet.ok("table rollback sealed");
 }

@@ -164,6 +164,9 @@ impl Restore {
         // Before existing rows are deleted, verify the snapshot and protect it from deletion.
         let is_at_stake = |target: &&Target<'_>| by_turns || self.dry_run || target.loses_rows();
         let at_stake = Vec::from_iter(targets.iter().filter(is_at_stake).map(|own| own.stored));
+        for target in targets.iter().filter(|target| target.loses_rows()) {
+            target.check_path(client, &snapshots)?;
+        }
         let is_held = !at_stake.is_empty() && !self.dry_run;
         let _held = is_held.then(|| snapshots.hold(&manifest.name));
         snapshots.verify_tables(&at_stake, progress)?;

@@ -20,12 +20,12 @@ use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
-use crate::bulk::{ForeignSteps, elements, quantize_remedy};
+use crate::bulk::{ForeignSteps, NO_PATH, check_path, elements, quantize_remedy};
 use crate::capacity::{self, Growth};
 use crate::engram::other_rule;
 use crate::incomplete::{Mark, check_name, option, shrink_warning};
 use crate::limits::{LAST_USE_WAIT, SERVED_PULLS_PER_S};
-use crate::snapshots::SnapshotError;
+use crate::snapshots::{SnapshotError, Snapshots};
 use crate::version::{Began, Origin, has_other_rows};
 use crate::{AdminError, Meaning, Published, Refused};
 
@@ -461,6 +461,18 @@ impl<'a> Target<'a> {
     /// Whether the restore deletes existing rows before it has read the snapshot's rows.
     pub(super) fn loses_rows(&self) -> bool {
         self.existing.is_some() && (!self.is_sealed || self.replace_previous)
+    }
+
+    /// Checks the client's path to the table's nodes, unless they read the snapshot themselves.
+    pub(super) fn check_path(
+        &self,
+        client: &Client,
+        from: &Snapshots,
+    ) -> Result<(), SnapshotError> {
+        let is_sent = from.directory().is_some() || self.rows_only || self.foreign_steps.is_some();
+        let table = self.existing.as_ref().filter(|_| is_sent);
+        let checked = table.map_or(Ok(()), |table| check_path(client, table));
+        checked.map_err(|error| SnapshotError::from(error).during(NO_PATH))
     }
 
     fn is_emptied(&self) -> bool {
