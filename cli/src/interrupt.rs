@@ -55,8 +55,8 @@ impl Interrupt {
         has_signal
     }
 
-    /// Cancels the one call of a client that keeps the command from seeing a signal. The calls after
-    /// it are the cleanup, and go on.
+    /// Cancels the one call of a client that keeps the command from seeing a signal. Later calls
+    /// are the cleanup, and go on.
     pub fn of_waiting_call(&self) -> SharedInterrupt {
         let (this, signalled) = (self.clone(), OnceLock::new());
         SharedInterrupt::new(move || {

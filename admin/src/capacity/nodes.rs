@@ -192,7 +192,7 @@ pub fn for_version<'k>(
     ensure_version_fits(client, table, &incoming, replace_previous, go_on)
 }
 
-/// Like [`for_version`], for rows that are already counted. `progress` may stop it after the checks.
+/// Like [`for_version`], for rows that are already counted. `progress` may stop the release.
 pub(crate) fn ensure_version_fits(
     client: &Client,
     table: &Table,
