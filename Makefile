@@ -116,7 +116,7 @@ test-trainers: debug ## Test mneme.torch with Lightning, accelerate, transformer
 	scripts/test_trainers $(TARGET)
 
 test-bulk: debug ## Test mneme.spark and mneme.ray with those engines and 10 million rows (installs them into the user's cache; not in CI).
-	PYTHONPATH=$$(scripts/python_site $(TARGET)) scripts/bulk_python -m pytest -c python/pyproject.toml -W ignore python/bulk_tests
+	PYTHONPATH=$$(scripts/python_site $(TARGET)) scripts/bulk_python -m pytest -c python/pyproject.toml -W ignore python/tests/bulk
 
 test-deploy: debug ## Test the console in Chromium, the Helm chart, the image, compose, the units, alerts and packages (as root; installs podman with apt; not in CI).
 	scripts/test_deploy $(TARGET)
@@ -205,13 +205,13 @@ soak: vm debug test-address soak-upgrade soak-faults soak-commands soak-planted 
 	LOOM_MAX_PREEMPTIONS=5 RUSTFLAGS="--cfg loom -A dead_code -A unused" $(CARGO) test --locked --release -p mneme-memory --lib --target-dir $(TARGET)/loom
 	$(MAKE) test-released
 	for round in {1..20}; do MNEME_SOAK=1 $(MAKE) test-workspace test-long || exit 1; done
-	MNEME_FRAMES=2000 scripts/test_python $(TARGET) python/tests/test_columns.py
-	MNEME_SOAK=1 scripts/test_python $(TARGET) python/tests/test_{caches,processes,retention}.py
+	MNEME_FRAMES=2000 scripts/test_python $(TARGET) python/tests/core/test_columns.py
+	MNEME_SOAK=1 scripts/test_python $(TARGET) python/tests/core/test_{caches,processes,retention}.py
 	scripts/test_exits $(TARGET)
 	MNEME_CACHE_SEEDS=10000 $(CARGO) test --locked -p mneme-tests --test suites caches::
 	MNEME_QUOTA_SEEDS=100 $(CARGO) test --locked -p mneme-tests --test suites grants::quotas::
 	MNEME_SOAK=1 scripts/test_torch $(TARGET)
-	MNEME_SOAK=1 MNEME_TORCH_VERSION=2.10 scripts/test_torch $(TARGET) python/torch_tests/test_attach*.py
+	MNEME_SOAK=1 MNEME_TORCH_VERSION=2.10 scripts/test_torch $(TARGET) python/tests/torch/test_attach*.py
 	MNEME_SOAK=1 FEAST=1 scripts/test_redis $(TARGET)
 	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server-core --lib log::
 	MNEME_PUSH_SEEDS=10000 $(CARGO) test --locked --release -p mneme-client --lib dispatcher::
@@ -238,7 +238,7 @@ FIRST_SEED ?= 0
 COMMAND_SEEDS ?= 300
 WITH_MODULE := PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$$(scripts/python_site $(TARGET)) $$(scripts/python_env $(TARGET))/bin/python
 soak-commands: debug build ## Random commands against a model of all rows, for COMMAND_SEEDS=300 from FIRST_SEED=0.
-	$(WITH_MODULE) python/tests/random_commands.py $(BUILT)/mneme $(FIRST_SEED) $(COMMAND_SEEDS)
+	$(WITH_MODULE) python/tests/core/random_commands.py $(BUILT)/mneme $(FIRST_SEED) $(COMMAND_SEEDS)
 
 soak-planted: debug ## Plant faults in the commands of a copy of the tree, and name the step of the random commands that finds each.
 	$(WITH_MODULE) tests/simulation/planted.py --folder $(TARGET)/planted --commands

@@ -116,7 +116,7 @@ ALLOCATING = {
 }
 
 # Cargo's options for all programs, and for each alone. All give each dependency the same features,
-# so that none is compiled twice. crates/counts/Cargo.toml says how.
+# so that none is compiled twice. benches/counts/Cargo.toml says how.
 PACKAGES = "-p mneme-cli -p mneme-c -p mneme-python"
 BUILD_ALL = f"{PACKAGES} --bin mneme --lib"
 BUILD_ONLY = {
@@ -348,7 +348,7 @@ def count_node(work: Path, build: Build, cases: Collection[str]) -> Batches:
     with ExitStack() as stack:
         servers = harness.Servers(stack, build.mneme, nodes=0)
         servers.run("cert issue node --authority ca --role node --out cert")
-        # crates/counts/src/main.rs has the same settings.
+        # benches/counts/src/main.rs has the same settings.
         line = f"server --catalogue {servers.seeds} --cert cert --data node --listen 127.0.0.1:0"
         line += f" --memory dram:256MiB --no-local --log=error {NODE_FLAGS}"
         command = [build.node, *(line if build.node == build.mneme else servers.seeds).split()]

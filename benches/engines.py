@@ -16,7 +16,7 @@ import mneme
 import numpy as np
 from harness import Cluster, Options, ratio, row, spread, table
 
-sys.path.append(str(harness.ROOT / "python/engine_tests"))
+sys.path.append(str(harness.ROOT / "python/tests/engines"))
 
 import checkpoints
 from ranks import Ranks

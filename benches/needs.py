@@ -137,7 +137,7 @@ def _beside_torch(name: str, tests: str) -> None:
 
 
 def fbgemm() -> None:
-    _beside_torch("trainers", "trainer_tests")
+    _beside_torch("trainers", "tests/trainers")
 
 
 def recbole() -> None:
@@ -145,7 +145,7 @@ def recbole() -> None:
 
 
 def engines() -> None:
-    _beside_torch("engines", "engine_tests")
+    _beside_torch("engines", "tests/engines")
 
 
 def namespace() -> None:

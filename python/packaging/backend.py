@@ -77,7 +77,7 @@ def _sources_only(member):
 def build_sdist(sdist_directory, config_settings=None):
     """The whole workspace. maturin would leave members out, and the lock file would not fit."""
     members = re.search(r"members = \[(.*?)\]", (ROOT / "Cargo.toml").read_text(), re.DOTALL)
-    folders = re.findall(r'"([^"/]+)[^"]*"', members[1])  # of `crates/*`, the folder `crates`
+    folders = sorted(set(re.findall(r'"([^"/]+)[^"]*"', members[1])))  # only the top ones
     sources = [*folders, "Cargo.toml", "Cargo.lock", "LICENSE"]
     # pyproject.toml stands at the top of an sdist: its paths start one folder higher.
     paths = r'^((?:backend-path|readme|manifest-path|python-source) = \[?")'

@@ -29,7 +29,7 @@ pub mod preflight;
 mod start;
 #[cfg(test)]
 #[allow(dead_code, unused_imports, reason = "the core's tests use the rest")]
-#[path = "../../crates/server-core/src/testing.rs"]
+#[path = "../../server/core/src/testing.rs"]
 mod testing;
 
 pub use mneme_server_core::{

@@ -144,7 +144,11 @@ def check_commands(folder: Path) -> None:
     copy_tree(folder / "tree", planted_files(COMMAND_FAULTS))
     command = ["cargo", "build", "--locked", "--workspace", "--bin", "mneme", "--target-dir"]
     subprocess.run([*command, str(folder / "build")], cwd=folder / "tree", check=True)
-    test = [ROOT / "python/tests/random_commands.py", folder / "build/debug/mneme", "--each-step"]
+    test = [
+        ROOT / "python/tests/core/random_commands.py",
+        folder / "build/debug/mneme",
+        "--each-step",
+    ]
 
     def failed_step(name: str) -> str:
         variables = {**os.environ, "MNEME_PLANTED": name}

@@ -25,14 +25,14 @@ class Fault(NamedTuple):
 FAULTS = [
     Fault(
         "node-lease-never-ends",
-        "crates/server-core/src/clock.rs",
+        "server/core/src/clock.rs",
         "lease_live: self.is_live(now_ms),",
         "lease_live: $ON || self.is_live(now_ms),",
         wrong_rows_min=3,
     ),
     Fault(
         "copy-outlives-its-bound-of-staleness",
-        "crates/server-core/src/clock.rs",
+        "server/core/src/clock.rs",
         "renewed_ms: self.renewed_ms(),",
         "renewed_ms: if $ON { now_ms } else { self.renewed_ms() },",
         wrong_rows_min=1,
@@ -46,13 +46,13 @@ FAULTS = [
     ),
     Fault(
         "node-grants-beyond-its-lease",
-        "crates/server-core/src/engine/mod.rs",
+        "server/core/src/engine/mod.rs",
         "self.lease.left_ms(now_ms())",
         "if $ON { 60_000 } else { self.lease.left_ms(now_ms()) }",
     ),
     Fault(
         "frame-is-read-in-any-epoch",
-        "crates/server-core/src/engine/pull_frame.rs",
+        "server/core/src/engine/pull_frame.rs",
         "first += keys.len();",
         "first += keys.len();\n"
         "let epoch = table.epoch_of(mneme_proto::ids::ShardIndex(group.shard.get())).0.into();\n"
@@ -62,7 +62,7 @@ FAULTS = [
     ),
     Fault(
         "frame-is-read-in-any-generation",
-        "crates/server-core/src/engine/pull_frame.rs",
+        "server/core/src/engine/pull_frame.rs",
         "let is_granted =",
         "let mut header = *view.header;\n"
         "if $ON { header.generation = table.generation.0.into(); }\n"
@@ -72,48 +72,48 @@ FAULTS = [
     ),
     Fault(
         "frame-is-read-without-a-lease",
-        "crates/server-core/src/engine/pull_frame.rs",
+        "server/core/src/engine/pull_frame.rs",
         "group, self.moment)",
         "group, Moment { lease_live: $ON || self.moment.lease_live, ..self.moment })",
         scenario="a_frame_after_the_lease",
     ),
     Fault(
         "frame-outlives-the-lease",
-        "crates/server-core/src/engine/pull_frame.rs",
+        "server/core/src/engine/pull_frame.rs",
         "if self.moment.lease_live &&",
         "if !$ON && self.moment.lease_live &&",
         scenario="a_frame_during_which_the_lease_ends",
     ),
     Fault(
         "frame-is-read-without-a-grant",
-        "crates/server-core/src/engine/pull_frame.rs",
+        "server/core/src/engine/pull_frame.rs",
         "levels.may(table,",
         "$ON || levels.may(table,",
         scenario="a_frame_after_a_revocation",
     ),
     Fault(
         "node-caches-a-revoked-grant",
-        "crates/server-core/src/tables/access.rs",
+        "server/core/src/tables/access.rs",
         "if grants.as_ptr() ==",
         "if $ON || grants.as_ptr() ==",
         scenario="a_frame_after_a_revocation",
     ),
     Fault(
         "node-commits-without-backups",
-        "crates/server-core/src/replica/mod.rs",
+        "server/core/src/replica/mod.rs",
         "self.held_by_others().min(self.held_here())",
         "if $ON { self.held_here() } else { self.held_by_others().min(self.held_here()) }",
     ),
     Fault(
         "catch-up-misses-changed-rows",
-        "crates/server-core/src/shard/changes.rs",
+        "server/core/src/shard/changes.rs",
         "*changes.set.entry(slot / 64).or_default() |= 1 << (slot % 64),",
         "{ let word = changes.set.entry(slot / 64).or_default();\n"
         "*word = if $ON { 0 } else { *word } | 1 << (slot % 64) }",
     ),
     Fault(
         "catch-up-does-not-log-its-rows",
-        "crates/server-core/src/replica/backup.rs",
+        "server/core/src/replica/backup.rs",
         "self.store_step(CatchUp::Rows(&work.entry));",
         "if !$ON { self.store_step(CatchUp::Rows(&work.entry)); }",
         seeds_min=5,
@@ -162,7 +162,7 @@ FAULTS = [
     ),
     Fault(
         "expiry-waits-for-a-stopped-node",
-        "crates/server-core/src/replica/primary.rs",
+        "server/core/src/replica/primary.rs",
         "self.shard.has_uncommitted_removals();",
         "!$ON && self.shard.has_uncommitted_removals();",
         scenario="rows_expire_beside_a_stopped_node",
@@ -183,13 +183,13 @@ FAULTS = [
     ),
     Fault(
         "node-does-not-sync-its-log",
-        "crates/server-core/src/log/segments.rs",
+        "server/core/src/log/segments.rs",
         "file.sync()?;\n        used.end = end;",
         "if !$ON { file.sync()?; }\nused.end = end;",
     ),
     Fault(
         "node-applies-a-repeated-push",
-        "crates/server-core/src/shard/mod.rs",
+        "server/core/src/shard/mod.rs",
         "Some(SequenceState::Settled(settled)) => Ok(Some(Ordered::Settled(settled))),",
         "Some(SequenceState::Settled(settled)) => Ok((!$ON).then_some(Ordered::Settled(settled))),",
     ),
@@ -367,7 +367,7 @@ FAULTS = [
     ),
 ]
 
-#: Faults of the commands. The steps of python/tests/test_random_commands.py must find each.
+#: Faults of the commands. The steps of python/tests/core/test_random_commands.py must find each.
 COMMAND_FAULTS = [
     Fault(
         "erasure-deletes-before-it-checks",

@@ -1,4 +1,4 @@
-//! Caches: their protocol in a simulation, and their commands. `python/tests/test_caches.py` has
+//! Caches: their protocol in a simulation, and their commands. `python/tests/core/test_caches.py` has
 //! the tests with several processes.
 
 mod commands;

@@ -1,4 +1,4 @@
-//! Quantized tables on the command line and in Rust. `python/tests/test_quantization.py` has their
+//! Quantized tables on the command line and in Rust. `python/tests/core/test_quantization.py` has their
 //! files, snapshots and refusals.
 
 use mneme_admin::Publish;

@@ -1,5 +1,5 @@
 //! Views of `dax:` pools, which leases hold. With `--no-local`, a node's clients are like those of
-//! another host. `python/tests/test_views.py` has holders that are paused or forked.
+//! another host. `python/tests/core/test_views.py` has holders that are paused or forked.
 
 use std::time::{Duration, Instant};
 

@@ -8,7 +8,7 @@ use mneme_tests::{Dev, Fleet};
 use serde_json::Value;
 
 /// Reference steps: made by numpy in f32, one lane.
-const OPTIMIZERS: &str = include_str!("../../../crates/server-core/golden/optimizers.json");
+const OPTIMIZERS: &str = include_str!("../../../server/core/golden/optimizers.json");
 
 /// f32 bit patterns, each with its nearest-even rounding to every narrower float.
 const FORMATS: &str = include_str!("../../../proto/golden/formats.json");

@@ -88,7 +88,7 @@ fn admin_exports(root: &Path) -> BTreeSet<String> {
     let shared = text(root.join("version/options.rs")).replace("\n        pub fn", "\n    pub fn");
     let shared = shared.lines().filter(|line| line.starts_with("    pub fn"));
     let shared = Vec::from_iter(shared).join("\n") + "\n    version_setters!(";
-    let reports = sources(&root.join("../../crates/reports/src"));
+    let reports = sources(&root.join("../../admin/reports/src"));
     for path in sources(root).into_iter().chain(reports) {
         read(
             &text(path).replace("    version_setters!(", &shared),

@@ -26,19 +26,27 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 /// Names that say nothing of what is inside.
 const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "manager", "helper", "helpers"];
 
-/// Crates by layer: a crate may depend on lower layers only (`server` never on `meta`).
-const LAYERS: &[&[&str]] = &[
-    &["macros", "allocator"],
-    &["proto", "host"],
-    &["memory", "net", "snapshot"],
-    &["server-core"],
-    &["meta", "server", "client", "files"],
-    &["reports"],
-    &["admin", "c"],
-    &["gateway", "console", "cli-core"],
-    &["cli"],
-    &["python", "counts", "tests"],
-    &["benches"],
+/// Top-level folders by layer, each with its crates from the lowest up. A crate may depend only on
+/// the folders of lower layers (`server` never on `meta`), and on the lower crates of its folder.
+const LAYERS: &[&[&[&str]]] = &[
+    &[&["proto/macros", "proto"]],
+    &[&[
+        "crates/host",
+        "crates/memory",
+        "crates/snapshot",
+        "crates/net",
+    ]],
+    &[&["meta"], &["server/core", "server"], &["client"]],
+    &[&["admin/files", "admin/reports", "admin"], &["c"]],
+    &[&[
+        "cli/allocator",
+        "cli/gateway",
+        "cli/console",
+        "cli/core",
+        "cli",
+    ]],
+    &[&["python"], &["tests"]],
+    &[&["benches/counts", "benches"]],
 ];
 
 /// Hosts that a document or a comment may point to.
@@ -217,17 +225,31 @@ fn no_crate_switches_the_house_lints_off() {
     report("the workspace's lints hold everywhere", &findings);
 }
 
+/// The crates that the crate in this folder may depend on.
+fn lower_crates(own: &str) -> Vec<&'static str> {
+    let mut lower = Vec::new();
+    for layer in LAYERS {
+        for folder in *layer {
+            if let Some(at) = folder.iter().position(|name| *name == own) {
+                lower.extend(&folder[..at]);
+                return lower;
+            }
+        }
+        lower.extend(layer.concat());
+    }
+    panic!("{own} has no layer in tidy")
+}
+
 #[test]
 fn imports_run_one_way() {
-    let layer = |name: &str| LAYERS.iter().position(|layer| layer.contains(&name));
+    let manifest = |folder: &str| sources::read(&format!("{folder}/Cargo.toml"));
     let mut findings = Vec::new();
     for name in crates() {
-        let own = layer(name.trim_start_matches("crates/"));
-        let own = own.unwrap_or_else(|| panic!("{name} has no layer in tidy"));
-        let manifest = sources::read(&format!("{name}/Cargo.toml"));
-        let used = manifest.lines().filter_map(|l| l.strip_prefix("mneme-"));
+        let lower: String = lower_crates(&name).into_iter().map(manifest).collect();
+        let own = manifest(&name);
+        let used = own.lines().filter(|line| line.starts_with("mneme-"));
         for other in used.filter_map(|l| l.split(['.', ' ', '=']).next()) {
-            if layer(other).is_none_or(|theirs| theirs >= own) {
+            if !lower.contains(&format!("name = \"{other}\"")) {
                 findings.push(format!("{name} depends on {other}"));
             }
         }
@@ -242,7 +264,7 @@ fn imports_run_one_way() {
 #[test]
 fn the_admin_library_is_light() {
     let mut findings = Vec::new();
-    for name in ["admin", "crates/reports", "crates/files", "client"] {
+    for name in ["admin", "admin/reports", "admin/files", "client"] {
         let manifest = sources::read(&format!("{name}/Cargo.toml"));
         let required = manifest.lines().filter(|l| !l.contains("optional = true"));
         let heavy = ["clap.", "clap = {", "mneme-server", "mneme-meta"];
@@ -308,9 +330,9 @@ fn every_crate_states_its_bounds() {
     // exports the bounds of its core. `counts` only starts a node.
     let exempt = [
         "crates/host",
-        "crates/allocator",
-        "crates/macros",
-        "crates/counts",
+        "cli/allocator",
+        "proto/macros",
+        "benches/counts",
         "server",
     ];
     let none = |name: &String| {

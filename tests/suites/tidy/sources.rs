@@ -40,19 +40,16 @@ pub fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap_or_else(|e| panic!("{path}: {e}"))
 }
 
-/// The folders of the workspace's crates: those with a manifest, at the top and in `crates`.
+/// The folders of the workspace's crates, without the tests' stand-ins and own workspaces.
 pub fn crates() -> Vec<String> {
-    let mut folders = Vec::new();
-    for parent in ["", "crates/"] {
-        let entries = std::fs::read_dir(root().join(parent)).expect("a readable folder");
-        let with_manifest = entries
-            .flatten()
-            .filter(|entry| entry.path().join("Cargo.toml").is_file());
-        folders
-            .extend(with_manifest.map(|entry| format!("{parent}{}", entry.file_name().display())));
-    }
-    folders.sort();
+    let manifests = files().into_iter().filter(|f| f.ends_with("Cargo.toml"));
+    let folders = manifests.filter_map(|file| {
+        let folder = file.parent()?.strip_prefix(root()).ok()?;
+        Some(folder.display().to_string())
+    });
     folders
+        .filter(|folder| !folder.is_empty() && !folder.starts_with("tests/"))
+        .collect()
 }
 
 fn walk(folder: &Path, found: &mut Vec<PathBuf>) {

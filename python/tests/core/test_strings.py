@@ -12,7 +12,7 @@ import pandas as pd
 import polars as pl
 import pytest
 
-GOLDEN = pathlib.Path(__file__).parents[2] / "proto/golden/string_ids.json"
+GOLDEN = pathlib.Path(__file__).parents[3] / "proto/golden/string_ids.json"
 
 
 def test_keys_are_those_of_every_client() -> None:

@@ -11,7 +11,7 @@ import mneme
 import pytest
 from programs import environment
 
-ROOT = pathlib.Path(__file__).parents[2]
+ROOT = pathlib.Path(__file__).parents[3]
 
 #: Programs for release 0.1.0. They stand for those that nobody can adapt: leave them as they are.
 RELEASED = pathlib.Path(__file__).with_name("released")

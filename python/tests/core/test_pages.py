@@ -42,7 +42,7 @@ def follow(terminal: Terminal, block: Block) -> None:
 
 
 def test_the_readme_installs_what_exists() -> None:
-    """Its only other block needs torch, so `python/torch_tests/test_readme.py` runs it."""
+    """Its only other block needs torch, so `python/tests/torch/test_readme.py` runs it."""
     installation, _ = blocks("README.md")
     check_installation(installation)
 

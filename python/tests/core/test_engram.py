@@ -14,7 +14,7 @@ import pytest
 from mneme import engram
 from tokenizers import Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
-GOLDEN = json.loads((pathlib.Path(__file__).parents[2] / "proto/golden/engram.json").read_text())
+GOLDEN = json.loads((pathlib.Path(__file__).parents[3] / "proto/golden/engram.json").read_text())
 
 
 def geometry(golden: dict[str, Any], **changes: Any) -> engram.Geometry:

@@ -53,7 +53,7 @@ def test_the_reference_has_every_public_name() -> None:
 def test_the_reference_has_the_metrics_that_start_empty() -> None:
     """A family without series is left out of /metrics, so the generator has to cause one."""
     page = (ROOT / "docs/reference/metrics.md").read_text()
-    crates = [ROOT / "server/src", ROOT / "crates/server-core/src"]
+    crates = [ROOT / "server/src", ROOT / "server/core/src"]
     source = "".join(path.read_text() for crate in crates for path in crate.rglob("*.rs"))
     families = re.findall(r'\b(?:family|metric|with_unit)\(\s*\w+,\s*"(\w+)"', source)
     assert families

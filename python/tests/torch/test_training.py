@@ -26,7 +26,7 @@ from torch.testing import assert_close
 from trainer import Trainer
 
 HERE = pathlib.Path(__file__).parent
-ROOT = HERE.parents[1]
+ROOT = HERE.parents[2]
 
 #: The times that a node is killed during a training.
 KILLS = 10 if "MNEME_SOAK" in os.environ else 2
@@ -407,7 +407,7 @@ def test_new_keys_get_the_same_rows_after_a_load_from_a_repository(cluster, crea
 
 
 def test_the_recorded_api_is_still_there():
-    surface = runpy.run_path(str(ROOT / "python/tests/surface.py"))
+    surface = runpy.run_path(str(ROOT / "python/tests/core/surface.py"))
     record, found = (
         json.loads(surface["TORCH_RECORD"].read_text()),
         surface["surface"](["mneme.torch"]),

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import Mock
 
-BENCHES = Path(__file__).resolve().parents[2] / "benches"
+BENCHES = Path(__file__).resolve().parents[3] / "benches"
 
 
 def run(target: Path, *words: str) -> subprocess.CompletedProcess[str]:

@@ -24,7 +24,7 @@ import transformers
 from mneme import engram
 from mneme.transformers import create_table, from_config, from_pretrained
 
-ROOT = pathlib.Path(__file__).parents[2]
+ROOT = pathlib.Path(__file__).parents[3]
 EXAMPLE = ROOT / "python/examples/torch/engram_model.py"
 Auto = transformers.AutoModelForCausalLM
 

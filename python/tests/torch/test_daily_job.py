@@ -17,7 +17,7 @@ import mneme
 import pytest
 import torch
 
-sys.path.append(str(pathlib.Path(__file__).parents[1] / "tests"))
+sys.path.append(str(pathlib.Path(__file__).parents[1] / "core"))
 from pages import Terminal, blocks
 from programs import until
 

@@ -6,7 +6,7 @@ import pathlib
 import subprocess
 import sys
 
-sys.path.append(str(pathlib.Path(__file__).parents[1] / "tests"))
+sys.path.append(str(pathlib.Path(__file__).parents[1] / "core"))
 from pages import ROOT, TIMEOUT_S, blocks
 
 #: Runs after the example. Version 1 is the model after its first step, and so answers differently.
@@ -22,7 +22,7 @@ def test_the_example_trains_serves_and_rolls_back() -> None:
     _, example = blocks("README.md")
     done = subprocess.run(
         [sys.executable, "-c", example.code + CHECKS],
-        cwd=ROOT / "python/tests",  # where `programs` is
+        cwd=ROOT / "python/tests/core",  # where `programs` is
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,

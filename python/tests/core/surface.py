@@ -2,7 +2,7 @@
 
 `surface.json` records them. The record may only grow: a program that was written against an earlier
 version must keep working. `python tests/surface.py` adds what is new. Where torch is installed, it
-also records `mneme.torch` in `torch_tests/surface.json`.
+also records `mneme.torch` in `tests/torch/surface.json`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from typing import Any, Union
 
 RECORD = pathlib.Path(__file__).with_name("surface.json")
-TORCH_RECORD = RECORD.parents[1] / "torch_tests/surface.json"
+TORCH_RECORD = RECORD.parents[1] / "torch/surface.json"
 
 #: Modules that programs import.
 MODULES = ("mneme", "mneme.engram", "mneme.errors")

@@ -14,7 +14,7 @@ import mneme
 import numpy as np
 
 ROWS = 8 << 20 if "MNEME_SOAK" in os.environ else 1000
-PAGE = pathlib.Path(__file__).parents[2] / "docs/torch.md"
+PAGE = pathlib.Path(__file__).parents[3] / "docs/torch.md"
 
 
 def ranks_of(launcher):

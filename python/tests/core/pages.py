@@ -21,7 +21,7 @@ from typing import Optional
 
 from programs import PACKAGE
 
-ROOT = pathlib.Path(__file__).parents[2]
+ROOT = pathlib.Path(__file__).parents[3]
 
 #: What cargo has built: `scripts/python_site` lays the package out in TARGET/python/site.
 BUILT = pathlib.Path(PACKAGE).parents[1] / "debug"

@@ -172,7 +172,7 @@ def pulls_go_through_pinned_memory():
             client.register(out, dma_buf=wrong)
     assert not out.cpu().any()
     with contextlib.redirect_stdout(io.StringIO()) as said:
-        runpy.run_path(HERE.parent / "examples/torch/gpu_check.py")["check"](client)
+        runpy.run_path(HERE.parents[1] / "examples/torch/gpu_check.py")["check"](client)
     assert said.getvalue().startswith("the rows are right, by the way 'pinned'")
 
 

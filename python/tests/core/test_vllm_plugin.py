@@ -1,4 +1,4 @@
-"""The parts of the plug-in for vLLM that need no vLLM. engine_tests has the others."""
+"""The parts of the plug-in for vLLM that need no vLLM. tests/engines has the others."""
 
 import os
 import subprocess

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 from mneme.sglang import engram
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+ROOT = pathlib.Path(__file__).resolve().parents[3]
 
 
 def documented(program: str) -> Iterator[list[str]]:
