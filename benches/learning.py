@@ -13,7 +13,6 @@ import statistics
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Optional
 
 import harness
 import mneme
@@ -48,7 +47,7 @@ def movie_lens() -> Samples:
 
 
 def auc(
-    samples: Samples, steps: int, kind: type, attach: Optional[Callable[[nn.Module], object]]
+    samples: Samples, steps: int, kind: type, attach: Callable[[nn.Module], object] | None
 ) -> float:
     """Trains with the optimizer's defaults, and holds an eighth of the samples back."""
     ids, clicks = samples

@@ -21,8 +21,8 @@ import subprocess
 import sys
 import tempfile
 import urllib.request
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Callable, Optional, Union
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
 
 import mneme
 import prometheus_client
@@ -338,7 +338,7 @@ PACKAGE = ROOT / "python/package"
 
 TORCH_MODULES = ("torch", "lightning", "accelerate", "transformers", "torchrec")
 
-Definition = Union[ast.ClassDef, ast.FunctionDef]
+Definition = ast.ClassDef | ast.FunctionDef
 
 
 def parsed(module: str) -> list[ast.stmt]:
@@ -347,7 +347,7 @@ def parsed(module: str) -> list[ast.stmt]:
     return ast.parse(source.read_text()).body
 
 
-def definition(module: str, name: str) -> Optional[tuple[str, Definition]]:
+def definition(module: str, name: str) -> tuple[str, Definition] | None:
     """The module that defines a name which `module` has, and the definition."""
     for node in parsed(module):
         if isinstance(node, (ast.ClassDef, ast.FunctionDef)) and node.name == name:

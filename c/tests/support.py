@@ -8,7 +8,8 @@ import os
 import pathlib
 import socket
 import subprocess
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 

@@ -27,7 +27,8 @@ import tempfile
 import time
 import urllib.parse
 import zipfile
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 import mneme
 import mneme.torch

@@ -8,7 +8,7 @@ import logging
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Optional, TypeVar, Union
+from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -79,11 +79,11 @@ class Store:
         engine_layout: Mapping[str, Any],
         cache: str,
         *,
-        layout: Optional[Mapping[str, Any]] = None,
-        bytes: Union[int, str, None] = None,
-        config: Optional[str] = None,
-        client: Optional[Mapping[str, Any]] = None,
-        deadline: Optional[float] = None,
+        layout: Mapping[str, Any] | None = None,
+        bytes: int | str | None = None,
+        config: str | None = None,
+        client: Mapping[str, Any] | None = None,
+        deadline: float | None = None,
     ) -> None:
         given = json.loads(json.dumps({**engine_layout, **(layout or {})}))
         self._prefix = _digest([engine_layout, layout or {}]) if engine_layout else b""
@@ -115,7 +115,7 @@ class Store:
                 cache,
             )
 
-    def _open(self, name: str, layout: Mapping[str, Any], size: Union[int, str, None]) -> Cache:
+    def _open(self, name: str, layout: Mapping[str, Any], size: int | str | None) -> Cache:
         try:
             return self.client.cache(name)
         except NoTableError:
@@ -194,7 +194,7 @@ class Store:
             self._call(ordered, False, self._touch)
         return results
 
-    def _touch(self, names: Sequence[Name], deadline: Optional[float]) -> list[bool]:
+    def _touch(self, names: Sequence[Name], deadline: float | None) -> list[bool]:
         return self.cache.touch(names, deadline=min(deadline or _TOUCH_SECONDS, _TOUCH_SECONDS))
 
     def _call(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Iterable, Mapping
-from typing import Any, Optional
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -234,8 +234,8 @@ def refuse_out(out: object, dtype: np.dtype[Any], shape: tuple[int, ...], table:
 def fill_defaults(
     rows: Array,
     status: npt.NDArray[np.uint8],
-    default: Optional[npt.ArrayLike],
-    default_rows: Optional[npt.ArrayLike],
+    default: npt.ArrayLike | None,
+    default_rows: npt.ArrayLike | None,
 ) -> None:
     """Puts the call's own default rows where keys have none."""
     absent = status == Status.DEFAULT
@@ -253,7 +253,7 @@ def fill_defaults(
         rows[absent] = each[absent].astype(rows.dtype)
 
 
-def invalid(line: str, table: Optional[str] = None) -> InvalidError:
+def invalid(line: str, table: str | None = None) -> InvalidError:
     """An error about an argument."""
     return InvalidError(line)._with(table=table)
 

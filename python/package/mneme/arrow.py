@@ -7,7 +7,7 @@ import importlib
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Optional
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -44,7 +44,7 @@ class Partition:
     _table: Table = field(repr=False)
     _token: str = field(repr=False)
 
-    def batches(self, *, deadline: Optional[float] = None) -> Iterator[Any]:
+    def batches(self, *, deadline: float | None = None) -> Iterator[Any]:
         """The rows as `pyarrow.RecordBatch`es, in no particular order.
 
         `deadline` is that of each batch, in seconds. Raises `MnemeError` if the partition's
@@ -69,14 +69,14 @@ def schema_of(table: Table) -> Any:
     return pa.schema(fields, {NOTE: _mneme.definition(table._client._link, table.name)})
 
 
-def definition_of(frame: Any) -> Optional[str]:
+def definition_of(frame: Any) -> str | None:
     """The definition of the source table in an Arrow frame's metadata, if it has one."""
     metadata = getattr(getattr(frame, "schema", None), "metadata", None)
     note = metadata.get(NOTE.encode()) if isinstance(metadata, dict) else None
     return None if note is None else str(note.decode(errors="replace"))
 
 
-def check_columns(name: str, definition: Optional[str], wanted: dict[str, Any]) -> None:
+def check_columns(name: str, definition: str | None, wanted: dict[str, Any]) -> None:
     """Refuses vectors whose source table orders the same columns differently than `name`."""
     given: list[str] = []
     with contextlib.suppress(ValueError, TypeError, KeyError):

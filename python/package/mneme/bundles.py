@@ -9,8 +9,8 @@ import json
 import os
 import threading
 import weakref
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, Union, cast
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal, Union, cast
 
 from mneme import _mneme, words
 from mneme.errors import InvalidError, MnemeError, NoTableError, NotPermittedError, QuotaError
@@ -33,8 +33,8 @@ _is_exiting = threading.Event()
 _followers: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 _pinned: weakref.WeakValueDictionary[int, BundleVersion] = weakref.WeakValueDictionary()
 
-Names = Union[str, Iterable[str]]
-Seconds = Union[float, datetime.timedelta, None]
+Names = str | Iterable[str]
+Seconds = float | datetime.timedelta | None
 
 
 class BundleVersion(Mapping[str, Table]):
@@ -50,7 +50,7 @@ class BundleVersion(Mapping[str, Table]):
     def __init__(self, client: Client, bundle: str, native: _mneme.OpenedVersion) -> None:
         self._client, self._bundle, self._native = client, bundle, native
         #: Keeps the version open in a forked child.
-        self._pin: Optional[_mneme.BundleReader] = None
+        self._pin: _mneme.BundleReader | None = None
         self.number, self.note = native.number, native.note
         self.prefix = f"{bundle}.{native.number}"
         tenant = "".join(bundle.rpartition("/")[:2])
@@ -94,7 +94,7 @@ class Bundle:
     def __init__(self, client: Client, name: str) -> None:
         self._client, self._name = client, name
         self._reader = _mneme.BundleReader(client._link, name)
-        self._version: Optional[BundleVersion] = None
+        self._version: BundleVersion | None = None
         #: The `mneme.torch.Served` that reads it, whose model may be of an earlier version.
         self._served: Callable[[], Any] = lambda: None
         readers = client._bundles.setdefault(name.partition("@")[0], set())
@@ -122,7 +122,7 @@ class Bundle:
         return version
 
     @property
-    def fault(self) -> Optional[str]:
+    def fault(self) -> str | None:
         """Why it keeps its version although the label has moved or was removed, or `None`."""
         return self._reader.fault()
 
@@ -214,7 +214,7 @@ class OpenBundleVersion:
     def __enter__(self) -> OpenBundleVersion:
         return self
 
-    def __exit__(self, kind: object, error: Optional[BaseException], trace: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self._has_ended:
             return
         if kind is None:
@@ -270,8 +270,8 @@ class Bundles:
         *,
         note: str = "",
         reuse: Names = (),
-        label: Optional[str] = None,
-        number: Optional[int] = None,
+        label: str | None = None,
+        number: int | None = None,
         writers: Names = (),
         replace_open: bool = False,
         replace_open_after: Seconds = None,
@@ -298,7 +298,7 @@ class Bundles:
         number: int,
         *,
         reuse: Names = (),
-        label: Optional[str] = None,
+        label: str | None = None,
         without: Names = (),
         force: bool = False,
         adopt: bool = False,
@@ -317,13 +317,13 @@ class Bundles:
     def publish_bundle(
         self,
         name: str,
-        place: Union[str, os.PathLike[str]],
+        place: str | os.PathLike[str],
         snapshot: str = "latest",
         *,
         note: str = "",
         reuse: Names = (),
-        label: Optional[str] = None,
-        number: Optional[int] = None,
+        label: str | None = None,
+        number: int | None = None,
         replace_open: bool = False,
         replace_open_after: Seconds = None,
         without: Names = (),
@@ -350,7 +350,7 @@ class Bundles:
             _suggest_pruning(error, name)
             raise
 
-    def label_bundle(self, name: str, label: str, number: Optional[int]) -> Optional[int]:
+    def label_bundle(self, name: str, label: str, number: int | None) -> int | None:
         """Points a label to a version, or with `None` removes it. Returns its former version.
 
         When "live" moves, "previous" gets its old version. Raises `TableStateError` if a shard of
@@ -358,7 +358,7 @@ class Bundles:
         """
         return _mneme.BundleLink(self._link).label(name, label, words.number(number))
 
-    def rollback_bundle(self, name: str, from_version: Optional[int] = None) -> int:
+    def rollback_bundle(self, name: str, from_version: int | None = None) -> int:
         """Moves "live" back to the version of "previous". Returns the version that is live now.
 
         With `from_version` it changes nothing once "live" has left that version.
@@ -386,7 +386,7 @@ class Bundles:
         report = link.prune(name, _seconds(idle), keep, [*with_mutable], dry_run)
         return dict(json.loads(report))
 
-    def drop_bundle(self, name: str, number: Union[int, Literal["all"]]) -> None:
+    def drop_bundle(self, name: str, number: int | Literal["all"]) -> None:
         """Drops a version that has no label, even if it is read, or discards an open one.
 
         Tables that other versions reuse stay. "all" drops a bundle without labels whole.
@@ -404,13 +404,13 @@ class Bundles:
         return [*json.loads(_mneme.BundleLink(self._link).list())]
 
     def grant_bundle(
-        self, name: str, principal: str, level: Optional[Literal["read", "write", "admin"]]
+        self, name: str, principal: str, level: Literal["read", "write", "admin"] | None
     ) -> Sequence[str]:
         """`grant` for a bundle and the tables of all its versions. "write" allows publishing."""
         return _mneme.BundleLink(self._link).grant(name, principal, level)
 
 
-def _seconds(time: Seconds) -> Optional[float]:
+def _seconds(time: Seconds) -> float | None:
     return time.total_seconds() if isinstance(time, datetime.timedelta) else time
 
 
@@ -420,13 +420,13 @@ def _text(what: str, text: str) -> str:
     return text
 
 
-def _suggest_pruning(error: Optional[BaseException], bundle: str) -> None:
+def _suggest_pruning(error: BaseException | None, bundle: str) -> None:
     if isinstance(error, QuotaError) and error.quota.startswith("max_"):
         error.args = (f"{error}; old versions count too: call prune_bundle('{bundle}')",)
 
 
 def _options(
-    name: str, reuse: Names, without: Names, label: Optional[str], force: bool
+    name: str, reuse: Names, without: Names, label: str | None, force: bool
 ) -> dict[str, Any]:
     """The options of a commit, with the defaults of a begin."""
     return _begin_options("", None, (), False, None) | {
@@ -439,7 +439,7 @@ def _options(
 
 
 def _begin_options(
-    note: str, number: Optional[int], writers: Names, replace_open: bool, after: Seconds
+    note: str, number: int | None, writers: Names, replace_open: bool, after: Seconds
 ) -> dict[str, Any]:
     after_s = _seconds(after)
     if after_s is not None and not 0 <= after_s < 2**40:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import warnings
 from collections.abc import Iterable, Mapping
-from typing import Any, Literal, Optional, Union
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -13,7 +13,7 @@ import numpy.typing as npt
 from mneme import _mneme, dlpack, words
 from mneme.errors import InvalidError
 
-Name = Union[str, bytes]
+Name = str | bytes
 Layout = Mapping[str, Any]
 
 
@@ -34,7 +34,7 @@ class Cache:
     Threads may share a cache. A forked child and an unpickled copy make connections of their own.
     """
 
-    def __init__(self, client: Caches, name: str, layout: Optional[Layout] = None) -> None:
+    def __init__(self, client: Caches, name: str, layout: Layout | None = None) -> None:
         self._arguments = (client, name, None if layout is None else dict(layout))
         self._link = _mneme.CacheLink(client._link, name, None if layout is None else _json(layout))
 
@@ -70,7 +70,7 @@ class Cache:
         return self._link.last_failures()
 
     def put(
-        self, names: Iterable[Name], values: Iterable[Any], deadline: Optional[float] = None
+        self, names: Iterable[Name], values: Iterable[Any], deadline: float | None = None
     ) -> list[bool]:
         """Stores values. A name that has a value keeps it.
 
@@ -80,8 +80,8 @@ class Cache:
         return self._link.put(_names(names), _values("values", values, False), deadline)
 
     def get(
-        self, names: Iterable[Name], into: Iterable[Any], deadline: Optional[float] = None
-    ) -> list[Optional[int]]:
+        self, names: Iterable[Name], into: Iterable[Any], deadline: float | None = None
+    ) -> list[int | None]:
         """Reads each value into its buffers, and returns its length.
 
         The result is None for a miss, and for a value that is longer than its buffers. Their
@@ -89,11 +89,11 @@ class Cache:
         """
         return self._link.get(_names(names), _values("into", into, True), deadline)
 
-    def exists(self, names: Iterable[Name], deadline: Optional[float] = None) -> list[bool]:
+    def exists(self, names: Iterable[Name], deadline: float | None = None) -> list[bool]:
         """Whether each name has a value. This counts as a use of the value."""
         return self._link.exists(_names(names), deadline)
 
-    def touch(self, names: Iterable[Name], deadline: Optional[float] = None) -> list[bool]:
+    def touch(self, names: Iterable[Name], deadline: float | None = None) -> list[bool]:
         """Like `exists`, but counts no hits or misses.
 
         After a put of further blocks of a prompt, touch all its blocks, so that the earlier ones
@@ -102,13 +102,13 @@ class Cache:
         return self._link.touch(_names(names), deadline)
 
     def locate(
-        self, names: Iterable[Name], deadline: Optional[float] = None
-    ) -> list[Optional[dict[str, Any]]]:
+        self, names: Iterable[Name], deadline: float | None = None
+    ) -> list[dict[str, Any] | None]:
         """For each value its `length`, `node` and `tier`, and the `path` and `predicted_us` of a
         get by this client; None for a miss. The prediction leaves out a read from tier `disk`."""
         return list(json.loads(self._link.locate(_names(names), deadline)))
 
-    def delete(self, names: Iterable[Name], deadline: Optional[float] = None) -> list[bool]:
+    def delete(self, names: Iterable[Name], deadline: float | None = None) -> list[bool]:
         """Deletes values, and returns whether each name had one."""
         return self._link.delete(_names(names), deadline)
 
@@ -122,7 +122,7 @@ class Caches:
 
     _link: _mneme.Link
 
-    def cache(self, name: str, layout: Optional[Layout] = None) -> Cache:
+    def cache(self, name: str, layout: Layout | None = None) -> Cache:
         """Opens a cache. `layout` is the one that this program expects; None accepts any.
 
         Raises `NoTableError`, and `InvalidError` naming the field if the cache has another layout.
@@ -134,12 +134,12 @@ class Caches:
     def create_cache(
         self,
         name: str,
-        bytes: Union[int, str],
-        layout: Optional[Layout] = None,
+        bytes: int | str,
+        layout: Layout | None = None,
         *,
-        disk_bytes: Union[int, str, None] = None,
-        piece: Union[int, str] = "64KiB",
-        shards: Optional[int] = None,
+        disk_bytes: int | str | None = None,
+        piece: int | str = "64KiB",
+        shards: int | None = None,
         tier: Literal["auto", "dram", "cxl"] = "auto",
         exist_ok: bool = False,
     ) -> Cache:

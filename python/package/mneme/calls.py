@@ -12,15 +12,15 @@ import time
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Coroutine, Generator, Iterable
-from typing import Any, Callable, Generic, Optional, TypeVar, Union
+from collections.abc import Callable, Coroutine, Generator, Iterable
+from typing import Any, Generic, TypeVar
 
 from mneme import _mneme
 from mneme.deferred import Deferred, DeferredJob
 from mneme.errors import DeadlineError
 
 T = TypeVar("T")
-Job = Union[_mneme.Job, DeferredJob]
+Job = _mneme.Job | DeferredJob
 
 #: Calls whose result was not read are kept for `flush`. The successful ones are dropped when there
 #: are this many calls, and then whenever their number has doubled.
@@ -54,10 +54,10 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
 
     _asked = False
     _value: Any = _UNTAKEN
-    _error: Optional[Exception] = None
-    _steps: Optional[Generator[Any, Any, T]] = None
+    _error: Exception | None = None
+    _steps: Generator[Any, Any, T] | None = None
 
-    def __init__(self, job: Job, finish: Optional[Callable[[Any], T]] = None) -> None:
+    def __init__(self, job: Job, finish: Callable[[Any], T] | None = None) -> None:
         self._job = job
         self._finish = finish
         self._taking = _RLock()
@@ -69,7 +69,7 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
         """Whether the call has ended."""
         return self._job.done()
 
-    def result(self, timeout: Optional[float] = None) -> T:
+    def result(self, timeout: float | None = None) -> T:
         """Waits for the call, at most `timeout` seconds, and returns its result.
 
         Raises the call's own error, or `DeadlineError` after `timeout`; the call keeps running.
@@ -213,7 +213,7 @@ class Pushes:
     def _needs_no_report(call: Call[_mneme.Pushed]) -> bool:
         return not call._job.failed() or call._asked
 
-    def flush(self, table: Optional[str], timeout: Optional[float]) -> None:
+    def flush(self, table: str | None, timeout: float | None) -> None:
         """Waits for all (of a table), then raises the first unreported error."""
         until = None if timeout is None else time.monotonic() + timeout
         mine = [call for call, name in self._calls.copy().items() if table in (None, name)]

@@ -8,7 +8,7 @@ import os
 import warnings
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Literal, Optional, TypeVar, Union
+from typing import Any, Literal, TypeVar
 
 from mneme import _mneme, files, green, many, notices, shutdown, versions, views, words
 from mneme.bundles import Bundles
@@ -39,7 +39,7 @@ _ADAGRAD = _Default("adagrad")
 _UNFILLED = range(0x4D4E_454D << 32, 0x4D4E_454E << 32)
 
 
-def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -> Client:
+def connect(config: str | os.PathLike[str] | None = None, **options: Any) -> Client:
     """Connects to a cluster.
 
     `config` is a `client.toml`, as `mneme dev` writes it. Without one it is the file that
@@ -61,7 +61,7 @@ def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -
     return Client(_mneme.Link(_configuration(config, options), True))
 
 
-def _configuration(config: Union[str, os.PathLike[str], None], options: Mapping[str, Any]) -> str:
+def _configuration(config: str | os.PathLike[str] | None, options: Mapping[str, Any]) -> str:
     lines = [f"{name} = {_toml(name, value)}" for name, value in options.items()]
     return _mneme.configuration(None if config is None else os.fspath(config), "\n".join(lines))
 
@@ -76,7 +76,7 @@ def _toml(name: str, value: Any) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-def _nodes(nodes: Optional[int]) -> Optional[int]:
+def _nodes(nodes: int | None) -> int | None:
     return None if nodes is None else _copies("nodes", nodes)
 
 
@@ -110,7 +110,7 @@ class Client(Bundles, Caches):
     def __enter__(self: C) -> C:
         return self
 
-    def __exit__(self, kind: object, error: Optional[BaseException], trace: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             if kind is None:
                 self.flush()
@@ -136,7 +136,7 @@ class Client(Bundles, Caches):
             self._link.close()
             shutdown.clients.discard(self)
 
-    def flush(self, timeout: Optional[float] = None) -> None:
+    def flush(self, timeout: float | None = None) -> None:
         """Waits until all background pushes (`Table.push_async`) have ended.
 
         Raises the first error that was not reported yet; `DeadlineError` after `timeout` seconds.
@@ -144,7 +144,7 @@ class Client(Bundles, Caches):
         self._pushes.flush(None, timeout)
 
     def register(
-        self, array: Any, *, dma_buf: Optional[tuple[int, int]] = None
+        self, array: Any, *, dma_buf: tuple[int, int] | None = None
     ) -> _mneme.Registration:
         """Pins an array for the RDMA device, for as long as the result is kept and not closed.
 
@@ -189,10 +189,10 @@ class Client(Bundles, Caches):
         self,
         keys: Mapping[Target, Any],
         *,
-        out: Optional[Mapping[Target, Any]] = None,
+        out: Mapping[Target, Any] | None = None,
         missing: PerTable[str] = "default",
-        deadline: Optional[float] = None,
-        offsets: Optional[Mapping[Target, Any]] = None,
+        deadline: float | None = None,
+        offsets: Mapping[Target, Any] | None = None,
     ) -> dict[Target, Any]:
         """Pulls from several tables at once: `pull_many({users: [7], items: [1, 2]})`.
 
@@ -215,10 +215,10 @@ class Client(Bundles, Caches):
         self,
         keys: Mapping[Target, Any],
         *,
-        out: Optional[Mapping[Target, Any]] = None,
+        out: Mapping[Target, Any] | None = None,
         missing: PerTable[str] = "default",
-        deadline: Optional[float] = None,
-        offsets: Optional[Mapping[Target, Any]] = None,
+        deadline: float | None = None,
+        offsets: Mapping[Target, Any] | None = None,
     ) -> Call[dict[Target, Any]]:
         """`pull_many` in the background: await it, or take its `result()`."""
         wanted = many.pulls(keys, out, missing)
@@ -232,9 +232,9 @@ class Client(Bundles, Caches):
         pushes: Mapping[Target, tuple[Any, Any]],
         *,
         mode: PerTable[str] = "gradient",
-        step: PerTable[Optional[int]] = None,
-        lr: PerTable[Optional[float]] = None,
-        deadline: Optional[float] = None,
+        step: PerTable[int | None] = None,
+        lr: PerTable[float | None] = None,
+        deadline: float | None = None,
     ) -> dict[Target, _mneme.Pushed]:
         """Pushes to several tables at once: `push_many({users: (keys, values), ...})`.
 
@@ -248,7 +248,7 @@ class Client(Bundles, Caches):
         return self._push_all(pushes, many.pushes(self, pushes, mode, step, lr), deadline)
 
     def _push_all(
-        self, tables: Iterable[Target], pushes: list[Any], deadline: Optional[float]
+        self, tables: Iterable[Target], pushes: list[Any], deadline: float | None
     ) -> dict[Target, _mneme.Pushed]:
         deadline = self._pushes.deferred.wait(self._link, [own[0].name for own in pushes], deadline)
         return many.collect(tables, _mneme.push_many(self._link, pushes, deadline))
@@ -258,9 +258,9 @@ class Client(Bundles, Caches):
         pushes: Mapping[Target, tuple[Any, Any]],
         *,
         mode: PerTable[str] = "gradient",
-        step: PerTable[Optional[int]] = None,
-        lr: PerTable[Optional[float]] = None,
-        deadline: Optional[float] = None,
+        step: PerTable[int | None] = None,
+        lr: PerTable[float | None] = None,
+        deadline: float | None = None,
     ) -> Call[dict[Target, _mneme.Pushed]]:
         """`push_many` in the background: await it, take its `result()`, or `flush` later.
 
@@ -271,7 +271,7 @@ class Client(Bundles, Caches):
         return many.Calls(pushes, self._begin_pushes(wanted, deadline))
 
     def _begin_pushes(
-        self, pushes: Sequence[tuple[Any, ...]], deadline: Optional[float]
+        self, pushes: Sequence[tuple[Any, ...]], deadline: float | None
     ) -> Sequence[Call[_mneme.Pushed]]:
         """The calls of background pushes, which `flush` waits for."""
         for table, *_ in pushes:
@@ -289,35 +289,35 @@ class Client(Bundles, Caches):
         kind: Literal["hashed", "dense"] = "hashed",
         dim: int = 64,
         dtype: object = "f32",
-        optimizer: Optional[str] = _ADAGRAD,
-        options: Optional[Mapping[str, Union[float, str]]] = None,
-        rows: Optional[int] = None,
+        optimizer: str | None = _ADAGRAD,
+        options: Mapping[str, float | str] | None = None,
+        rows: int | None = None,
         *,
         key_type: Literal["u64", "string"] = "u64",
-        planes: Optional[Sequence[tuple[str, object, int]]] = None,
-        shards: Optional[int] = None,
+        planes: Sequence[tuple[str, object, int]] | None = None,
+        shards: int | None = None,
         init: str = "zeros",
         seed: int = 1,
         default: float = 0.0,
-        padding_key: Optional[int] = None,
+        padding_key: int | None = None,
         rounding: Literal["nearest", "stochastic"] = "nearest",
         master: bool = False,
-        engram: Optional[Mapping[str, Any]] = None,
-        max_rows: Optional[int] = None,
-        max_bytes: Optional[int] = None,
+        engram: Mapping[str, Any] | None = None,
+        max_rows: int | None = None,
+        max_bytes: int | None = None,
         durability: Literal["memory", "disk"] = "disk",
         tier: Literal["auto", "dram", "cxl", "disk"] = "auto",
         rdma_reads: bool = True,
-        protect: Union[bool, Literal["drop"]] = False,
+        protect: bool | Literal["drop"] = False,
         replicas: int = 1,
         min_replicas: int = 1,
-        nodes: Optional[int] = None,
-        expected_rows: Optional[int] = None,
+        nodes: int | None = None,
+        expected_rows: int | None = None,
         exist_ok: bool = False,
-        admit_after: Optional[int] = None,
-        sketch_bytes: Optional[int] = None,
-        ttl: Union[float, str, datetime.timedelta, None] = None,
-        evict: Optional[Literal["lru", "lfu"]] = None,
+        admit_after: int | None = None,
+        sketch_bytes: int | None = None,
+        ttl: float | str | datetime.timedelta | None = None,
+        evict: Literal["lru", "lfu"] | None = None,
         padded: bool = False,
         signed_keys: bool = False,
     ) -> Table:
@@ -406,18 +406,18 @@ class Client(Bundles, Caches):
         self,
         name: str,
         *,
-        source: Union[Table, str],
-        through: Optional[str] = None,
-        cast: Optional[object] = None,
-        quantize: Optional[Literal["int8", "int4"]] = None,
-        tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
-        nodes: Optional[int] = None,
+        source: Table | str,
+        through: str | None = None,
+        cast: object | None = None,
+        quantize: Literal["int8", "int4"] | None = None,
+        tier: Literal["auto", "dram", "cxl", "disk"] | None = None,
+        nodes: int | None = None,
         replace_previous: bool = False,
         min_rows: int = 0,
         no_publish: bool = False,
-        shards: Optional[int] = None,
-        if_version: Optional[int] = None,
-        deadline: Optional[float] = None,
+        shards: int | None = None,
+        if_version: int | None = None,
+        deadline: float | None = None,
     ) -> int:
         """Publishes the rows of `source` as a new sealed version of the table `name`.
 
@@ -450,17 +450,17 @@ class Client(Bundles, Caches):
 
     def publish_all(
         self,
-        sources: Mapping[str, Union[Table, str]],
+        sources: Mapping[str, Table | str],
         *,
-        through: Optional[str] = None,
-        cast: Optional[object] = None,
-        quantize: Optional[Literal["int8", "int4"]] = None,
-        tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
-        nodes: Optional[int] = None,
+        through: str | None = None,
+        cast: object | None = None,
+        quantize: Literal["int8", "int4"] | None = None,
+        tier: Literal["auto", "dram", "cxl", "disk"] | None = None,
+        nodes: int | None = None,
         replace_previous: bool = False,
         min_rows: int = 0,
-        shards: Optional[int] = None,
-        deadline: Optional[float] = None,
+        shards: int | None = None,
+        deadline: float | None = None,
     ) -> dict[str, int]:
         """`publish` for several tables, each from its source: all switch at once, or none does.
 
@@ -481,12 +481,12 @@ class Client(Bundles, Caches):
 
     def _publish(
         self,
-        sources: Mapping[str, Union[Table, str]],
-        through: Optional[str],
-        tier: Optional[str],
-        nodes: Optional[int],
+        sources: Mapping[str, Table | str],
+        through: str | None,
+        tier: str | None,
+        nodes: int | None,
         version: dict[str, Any],
-        deadline: Optional[float],
+        deadline: float | None,
     ) -> dict[str, int]:
         pairs = [
             (to, of if isinstance(of, str) else of._checked_name()) for to, of in sources.items()
@@ -508,21 +508,21 @@ class Client(Bundles, Caches):
         *,
         through: str,
         like: Any = None,
-        keys: Optional[str] = None,
-        values: Union[str, Sequence[str], None] = None,
-        cast: Optional[object] = None,
-        quantize: Optional[Literal["int8", "int4"]] = None,
-        key_type: Optional[Literal["u64", "string"]] = None,
+        keys: str | None = None,
+        values: str | Sequence[str] | None = None,
+        cast: object | None = None,
+        quantize: Literal["int8", "int4"] | None = None,
+        key_type: Literal["u64", "string"] | None = None,
         dense: bool = False,
-        shards: Optional[int] = None,
-        replicas: Optional[int] = None,
-        tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
+        shards: int | None = None,
+        replicas: int | None = None,
+        tier: Literal["auto", "dram", "cxl", "disk"] | None = None,
         replace_previous: bool = False,
         min_rows: int = 0,
         merge: bool = False,
-        if_version: Optional[int] = None,
+        if_version: int | None = None,
         no_publish: bool = False,
-        deadline: Optional[float] = None,
+        deadline: float | None = None,
     ) -> versions.VersionJob:
         """Begins a sealed version that many processes write into the repository `through`.
 
@@ -565,39 +565,39 @@ class Client(Bundles, Caches):
     def import_file(
         self,
         name: str,
-        path: Union[str, os.PathLike[str]],
+        path: str | os.PathLike[str],
         *,
-        tensor: Optional[str] = None,
-        keys: Union[str, os.PathLike[str], None] = None,
+        tensor: str | None = None,
+        keys: str | os.PathLike[str] | None = None,
         no_keys: bool = False,
-        dtype: Optional[object] = None,
-        cast: Optional[object] = None,
-        quantize: Optional[Literal["int8", "int4"]] = None,
-        tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
-        key_type: Optional[Literal["u64", "string"]] = None,
+        dtype: object | None = None,
+        cast: object | None = None,
+        quantize: Literal["int8", "int4"] | None = None,
+        tier: Literal["auto", "dram", "cxl", "disk"] | None = None,
+        key_type: Literal["u64", "string"] | None = None,
         state: bool = False,
         create: bool = False,
         seal: bool = False,
         no_publish: bool = False,
         min_rows: int = 0,
         on_duplicate: Literal["refuse", "first", "last"] = "refuse",
-        values: Union[str, Sequence[str], None] = None,
+        values: str | Sequence[str] | None = None,
         skip_bad_rows: bool = False,
         replace: bool = False,
         dry_run: bool = False,
-        replicas: Optional[int] = None,
-        min_replicas: Optional[int] = None,
-        nodes: Optional[int] = None,
+        replicas: int | None = None,
+        min_replicas: int | None = None,
+        nodes: int | None = None,
         delta: bool = False,
-        match: Optional[str] = None,
-        prefix: Optional[str] = None,
+        match: str | None = None,
+        prefix: str | None = None,
         padded: bool = False,
         merge: bool = False,
         delete_keys: Any = None,
-        if_version: Optional[int] = None,
+        if_version: int | None = None,
         replace_previous: bool = False,
-        shards: Optional[int] = None,
-        deadline: Optional[float] = None,
+        shards: int | None = None,
+        deadline: float | None = None,
     ) -> Imported:
         """Brings the rows of a file or folder into a table, as `mneme import` does.
 
@@ -677,7 +677,7 @@ class Client(Bundles, Caches):
         return Imported(**report)
 
     def snapshots(
-        self, place: Union[str, os.PathLike[str]], *, deadline: Optional[float] = None
+        self, place: str | os.PathLike[str], *, deadline: float | None = None
     ) -> Snapshots:
         """The snapshots in a place: to take, restore, list, verify and delete them.
 
@@ -717,7 +717,7 @@ class Client(Bundles, Caches):
         """The cluster's tenants, with their limits and their use."""
         return Tenants(self._link)
 
-    def drop(self, name: str, *, force: bool = False, timeout: Optional[float] = None) -> None:
+    def drop(self, name: str, *, force: bool = False, timeout: float | None = None) -> None:
         """Removes a table and its rows, or a cache. Raises `NoTableError`.
 
         It waits `timeout` seconds, or the client's deadline, for the table's views to be closed,
@@ -729,13 +729,13 @@ class Client(Bundles, Caches):
 
     def erase(
         self,
-        tables: Union[str, Table, Sequence[Union[str, Table]]],
+        tables: str | Table | Sequence[str | Table],
         keys: Any,
         *,
         hash_ids: bool = False,
         dry_run: bool = False,
         release_mutable: bool = False,
-        deadline: Optional[float] = None,
+        deadline: float | None = None,
     ) -> dict[str, Any]:
         """Erases rows from tables and all their versions. Returns what `table erase --json` prints.
 
@@ -768,7 +768,7 @@ class Client(Bundles, Caches):
         self,
         name: str,
         principal: str,
-        level: Optional[Level],
+        level: Level | None,
         *,
         hard: bool = False,
         force: bool = False,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from typing import Any, Optional, Union
+from typing import Any
 
 from mneme import _mneme
 from mneme.errors import InvalidError
@@ -33,9 +33,9 @@ class Cluster:
     def set(
         self,
         *,
-        repair_after: Optional[float] = None,
-        copy_bandwidth: Optional[int] = None,
-        even_primaries: Optional[bool] = None,
+        repair_after: float | None = None,
+        copy_bandwidth: int | None = None,
+        even_primaries: bool | None = None,
     ) -> None:
         """Changes the settings that are given.
 
@@ -88,7 +88,7 @@ class Cluster:
         """
         return [*json.loads(self._link.stop_obstacles(node))]
 
-    def back_up(self, file: Union[str, os.PathLike[str]]) -> dict[str, Any]:
+    def back_up(self, file: str | os.PathLike[str]) -> dict[str, Any]:
         """Writes a backup of the catalogue for `mneme catalogue rebuild --from`, and describes it.
 
         An existing file is replaced only if it is a backup of this cluster.

@@ -7,7 +7,7 @@ import decimal
 import numbers
 import re
 import uuid
-from typing import Any, Optional
+from typing import Any
 
 import numpy as np
 
@@ -28,7 +28,7 @@ class Faults:
 
     def __init__(self, rows: int, skip: bool, table: str) -> None:
         self.is_bad = np.zeros(rows, dtype=bool)
-        self.first: Optional[str] = None
+        self.first: str | None = None
         self.table = table
         self._skip = skip
 
@@ -74,7 +74,7 @@ class Column:
                 raise arrays.invalid(line, faults.table) from None
         return self._spread(cells, faults)
 
-    def matrix(self, faults: Faults, width: Optional[int] = None) -> Array:
+    def matrix(self, faults: Faults, width: int | None = None) -> Array:
         """The cells as rows of `width` numbers, or as many as most have. A bad row holds zeros."""
         cells, rows = self._cells, np.flatnonzero(~self._is_null)
         if cells.dtype.kind in "iuf" and cells.ndim < 3:
@@ -89,7 +89,7 @@ class Column:
                     faults.note(self.name, [rows[at]], "has a null")
         return self._spread(found, faults)
 
-    def _stack(self, rows: Array, faults: Faults, width: Optional[int]) -> Array:
+    def _stack(self, rows: Array, faults: Faults, width: int | None) -> Array:
         vectors, bad = {}, []
         for at, cell in enumerate(self._cells):
             try:

@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from queue import SimpleQueue
-from typing import Any, Optional, Union
+from typing import Any
 
 import numpy as np
 
@@ -30,7 +30,7 @@ ITEM_BYTES = 32
 class DeferredCall:
     """The pushes of one call: each is a table, keys, values, a mode, a step and a rate."""
 
-    def __init__(self, link: _mneme.Link, given: Sequence[Any], deadline: Optional[float]) -> None:
+    def __init__(self, link: _mneme.Link, given: Sequence[Any], deadline: float | None) -> None:
         self.link, self.seconds = link, link.deadline(deadline)
         self.pushes = [(table, *map(_copy, arguments)) for table, *arguments in given]
         self.called_at = time.monotonic()
@@ -38,7 +38,7 @@ class DeferredCall:
         self.process = os.getpid()
         self.is_cancelled = False
         #: The pushes' jobs, or why none has begun.
-        self.begun: Future[Union[list[_mneme.Job], Exception]] = Future()
+        self.begun: Future[list[_mneme.Job] | Exception] = Future()
 
     def begin(self, opened: dict[str, tuple[float, Any]]) -> None:
         """`opened` has the tables that earlier calls have named, and when they were asked for."""
@@ -72,7 +72,7 @@ class DeferredCall:
 
     def wait(self, until: float) -> bool:
         """Waits until it is settled, and returns whether it is."""
-        ended = concurrent.futures.CancelledError, concurrent.futures.TimeoutError
+        ended = concurrent.futures.CancelledError, TimeoutError
         while not self.is_settled() and (left := until - time.monotonic()) > 0:
             with contextlib.suppress(*ended):
                 self.begun.result(min(left, self.left()))
@@ -86,7 +86,7 @@ class DeferredJob:
         self._call, self._at, self._table = call, at, call.pushes[at][0].name
         self.bytes = _bytes(call.pushes[at][1:3])
 
-    def _job(self) -> Union[_mneme.Job, Exception, None]:
+    def _job(self) -> _mneme.Job | Exception | None:
         """The job, or why there will be none. `None` while that is not known."""
         call = self._call
         if call.process != os.getpid():
@@ -103,7 +103,7 @@ class DeferredJob:
     def is_settled(self) -> bool:
         return self._call.is_settled()
 
-    async def begun(self) -> Optional[_mneme.Job]:
+    async def begun(self) -> _mneme.Job | None:
         """Waits for the job. `None` if there is none."""
         while (job := self._job()) is None:
             await asyncio.wait([asyncio.wrap_future(self._call.begun)], timeout=self._call.left())
@@ -117,7 +117,7 @@ class DeferredJob:
         job = self._job()
         return job is not None and (isinstance(job, Exception) or job.failed())
 
-    def wait(self, timeout: Optional[float] = None) -> bool:
+    def wait(self, timeout: float | None = None) -> bool:
         until = float("inf") if timeout is None else time.monotonic() + timeout
         if self._job() is None:
             self._call.wait(until)
@@ -146,12 +146,12 @@ class Deferred:
     """The calls of one client that wait for its thread, which begins them in their order."""
 
     def __init__(self) -> None:
-        self._queue: Optional[SimpleQueue[Optional[DeferredCall]]] = None
+        self._queue: SimpleQueue[DeferredCall | None] | None = None
         self._waiting: dict[Future[Any], tuple[DeferredCall, set[str]]] = {}
 
     def begin(
-        self, link: _mneme.Link, pushes: Sequence[Any], deadline: Optional[float]
-    ) -> Sequence[Union[_mneme.Job, DeferredJob]]:
+        self, link: _mneme.Link, pushes: Sequence[Any], deadline: float | None
+    ) -> Sequence[_mneme.Job | DeferredJob]:
         """Begins a call's pushes now, unless that would hold up an event loop."""
         names = [push[0].name for push in pushes]
         is_ready = all(push[0]._is_open() for push in pushes) and not self._before(names)
@@ -164,9 +164,7 @@ class Deferred:
         queue.put(call)
         return jobs
 
-    def wait(
-        self, link: _mneme.Link, names: Sequence[str], deadline: Optional[float]
-    ) -> Optional[float]:
+    def wait(self, link: _mneme.Link, names: Sequence[str], deadline: float | None) -> float | None:
         """Waits until earlier pushes to these tables have begun. Returns the time that is left."""
         if not self._waiting or not self._before(names):
             return deadline
@@ -183,10 +181,10 @@ class Deferred:
         waiting = self._waiting.copy().values()
         return [call for call, tables in waiting if not own.isdisjoint(tables)]
 
-    def _start(self) -> Optional[SimpleQueue[Optional[DeferredCall]]]:
+    def _start(self) -> SimpleQueue[DeferredCall | None] | None:
         """The thread's queue. `None` if no thread can be started, as when the interpreter ends."""
         if self._queue is None:
-            queue: SimpleQueue[Optional[DeferredCall]] = SimpleQueue()
+            queue: SimpleQueue[DeferredCall | None] = SimpleQueue()
             with contextlib.suppress(RuntimeError):
                 threading.Thread(None, _begin_all, "mneme-open", [queue], daemon=True).start()
                 weakref.finalize(self, queue.put, None).atexit = False
@@ -194,7 +192,7 @@ class Deferred:
         return self._queue
 
 
-def _begin_all(queue: SimpleQueue[Optional[DeferredCall]]) -> None:
+def _begin_all(queue: SimpleQueue[DeferredCall | None]) -> None:
     opened: dict[str, tuple[float, Any]] = {}
     while call := queue.get():
         call.begin(opened)

@@ -15,7 +15,7 @@ import os
 import time
 import weakref
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Optional
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -33,7 +33,7 @@ class DevicePull(NamedTuple):
     #: "rdma" if the network card has written them, and "pinned" if they were copied from the host.
     way: Literal["rdma", "pinned"]
     #: Why they were copied; `None` if they were not.
-    why: Optional[str]
+    why: str | None
 
 
 class _Range(NamedTuple):
@@ -60,7 +60,7 @@ class Registrations:
         self._ranges = weakref.WeakKeyDictionary()
 
     def add(
-        self, link: _mneme.Link, tensor: Any, dma_buf: Optional[tuple[int, int]]
+        self, link: _mneme.Link, tensor: Any, dma_buf: tuple[int, int] | None
     ) -> _mneme.Registration:
         if not tensor.is_contiguous() or not tensor.numel():
             raise arrays.invalid("a tensor to be registered must be contiguous and not empty")
@@ -80,7 +80,7 @@ class Registrations:
         )
         return made
 
-    def find(self, tensor: Any) -> Optional[tuple[_mneme.Registration, int]]:
+    def find(self, tensor: Any) -> tuple[_mneme.Registration, int] | None:
         """The best registration that contains a tensor, and the tensor's offset in it."""
         found = [
             (registration, tensor.data_ptr() - own.address)
@@ -91,7 +91,7 @@ class Registrations:
 
 
 def pull(
-    table: Table, keys: Any, out: Any, missing: Any, deadline: Optional[float], **defaults: Any
+    table: Table, keys: Any, out: Any, missing: Any, deadline: float | None, **defaults: Any
 ) -> tuple[DevicePull, Any]:
     """Fills `out`. Returns which way the rows took, and their statuses."""
     if not getattr(out, "is_cuda", False):
@@ -144,7 +144,7 @@ def _succeeds(function: str, *arguments: Any) -> bool:
     return found is not None and found(*arguments) == 0
 
 
-def _pci_address(index: int) -> Optional[str]:
+def _pci_address(index: int) -> str | None:
     device, text = ctypes.c_int(), ctypes.create_string_buffer(32)
     is_found = _succeeds("cuDeviceGet", ctypes.byref(device), index) and _succeeds(
         "cuDeviceGetPCIBusId", text, len(text), device
@@ -153,7 +153,7 @@ def _pci_address(index: int) -> Optional[str]:
 
 
 @contextlib.contextmanager
-def _exported(tensor: Any) -> Iterator[Optional[tuple[int, int]]]:
+def _exported(tensor: Any) -> Iterator[tuple[int, int] | None]:
     """A dma-buf of a tensor's pages and its offset in them, or `None` if the driver gives none."""
     import torch
 
@@ -188,9 +188,7 @@ def _on_host(given: Any) -> Any:
     return given.cpu() if getattr(given, "is_cuda", False) else given
 
 
-def _read(
-    table: Table, keys: Any, out: Any, missing: Any, deadline: Optional[float]
-) -> Optional[str]:
+def _read(table: Table, keys: Any, out: Any, missing: Any, deadline: float | None) -> str | None:
     """Has the network card write the rows. Returns why not, if it cannot."""
     import torch
 

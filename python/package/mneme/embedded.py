@@ -17,7 +17,7 @@ import tempfile
 import threading
 import time
 import weakref
-from typing import Any, Union
+from typing import Any
 
 from mneme import _mneme, files
 from mneme.client import Client, _configuration
@@ -34,7 +34,7 @@ END_S = 10.0
 def dev(
     nodes: int = 1,
     memory: str = "dram:2GiB",
-    data: Union[str, os.PathLike[str], None] = None,
+    data: str | os.PathLike[str] | None = None,
     **options: Any,
 ) -> Embedded:
     """Starts a cluster on this machine and connects to it. `close`, or a `with`, stops it.
@@ -59,7 +59,7 @@ class Embedded(Client):
         self,
         nodes: int,
         memory: str,
-        data: Union[str, os.PathLike[str], None],
+        data: str | os.PathLike[str] | None,
         options: dict[str, Any],
     ) -> None:
         kept = None if data is None else files.local_path("data", data).absolute()

@@ -16,7 +16,7 @@ import os
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, Optional, Union
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -53,13 +53,13 @@ class Geometry:
     #: The id (a compressed one, below `vocab`) that stands before the first token of a text.
     pad: int
     #: The number of ids, after compression. By default it follows from `vocabulary`.
-    vocab: Optional[int] = None
+    vocab: int | None = None
     #: Lengths of the n-grams; 2, 3 and so on by default.
-    orders: Optional[Sequence[int]] = None
+    orders: Sequence[int] | None = None
     #: What the multipliers are drawn from. 0 stands for the model's default: 1234 in Qwen4-Exp.
     seed: int = 0
     #: The map that a tokenizer's ids are compressed by: see `vocabulary`.
-    vocabulary: Optional[npt.ArrayLike] = None
+    vocabulary: npt.ArrayLike | None = None
     #: Whose rule makes the multipliers and primes. In Qwen4-Exp n-grams begin anew after `pad`.
     model: Literal["deepseek", "qwen4-exp"] = "deepseek"
 
@@ -116,28 +116,28 @@ def _create_table(
 def import_checkpoint(
     client: Client,
     name: str,
-    path: Union[str, os.PathLike[str]],
+    path: str | os.PathLike[str],
     *,
-    metadata: Union[Geometry, Mapping[str, Any], None] = None,
-    tensor: Union[str, Sequence[str], None] = None,
-    scale: Union[str, Sequence[str], None] = None,
+    metadata: Geometry | Mapping[str, Any] | None = None,
+    tensor: str | Sequence[str] | None = None,
+    scale: str | Sequence[str] | None = None,
     one_plane: bool = False,
     raw_index: bool = False,
     create: bool = False,
-    optimizer: Optional[str] = None,
-    options: Optional[Mapping[str, Union[float, str]]] = None,
+    optimizer: str | None = None,
+    options: Mapping[str, float | str] | None = None,
     no_publish: bool = False,
     replace_previous: bool = False,
-    shards: Optional[int] = None,
-    tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
-    replicas: Optional[int] = None,
-    min_replicas: Optional[int] = None,
-    nodes: Optional[int] = None,
-    cast: Optional[object] = None,
-    quantize: Optional[Literal["int8", "int4"]] = None,
+    shards: int | None = None,
+    tier: Literal["auto", "dram", "cxl", "disk"] | None = None,
+    replicas: int | None = None,
+    min_replicas: int | None = None,
+    nodes: int | None = None,
+    cast: object | None = None,
+    quantize: Literal["int8", "int4"] | None = None,
     min_rows: int = 0,
-    if_version: Optional[int] = None,
-    deadline: Optional[float] = None,
+    if_version: int | None = None,
+    deadline: float | None = None,
 ) -> files.Imported:
     """Publishes a model's n-gram rows as a version of a table, as `mneme engram import` does.
 
@@ -184,10 +184,10 @@ def import_checkpoint(
 
 def export_checkpoint(
     table: Table,
-    folder: Union[str, os.PathLike[str]],
+    folder: str | os.PathLike[str],
     *,
-    model: Union[str, os.PathLike[str], None] = None,
-    deadline: Optional[float] = None,
+    model: str | os.PathLike[str] | None = None,
+    deadline: float | None = None,
 ) -> files.Exported:
     """Writes a table's rows into a Qwen4 checkpoint, as `mneme engram export` does.
 
@@ -223,11 +223,11 @@ class Engram:
     """
 
     def __init__(
-        self, table: Table, vocabulary: Optional[npt.ArrayLike] = None, compressed: bool = False
+        self, table: Table, vocabulary: npt.ArrayLike | None = None, compressed: bool = False
     ) -> None:
         known = None if vocabulary is None else arrays.keys(vocabulary).tolist()
         self.table = table
-        self._switches: Optional[int] = None
+        self._switches: int | None = None
         self._arguments = (table, vocabulary, compressed)
         self._lookup = _mneme.Lookup(table, known, compressed)
         #: Multipliers, primes and offsets: as `Geometry.numbers`.
@@ -242,7 +242,7 @@ class Engram:
         return f"<mneme.engram.Engram in {self.table!r}>"
 
     def row_ids(
-        self, tokens: npt.ArrayLike, layer: Optional[int] = None, last: Optional[int] = None
+        self, tokens: npt.ArrayLike, layer: int | None = None, last: int | None = None
     ) -> npt.NDArray[np.uint64]:
         """The table's row ids of tokens: `(batch, length, heads)`."""
         ids, wanted, shape = self._request(tokens, layer, last)
@@ -251,10 +251,10 @@ class Engram:
     def lookup(
         self,
         tokens: npt.ArrayLike,
-        out: Optional[Array] = None,
-        layer: Optional[int] = None,
-        last: Optional[int] = None,
-        deadline: Optional[float] = None,
+        out: Array | None = None,
+        layer: int | None = None,
+        last: int | None = None,
+        deadline: float | None = None,
     ) -> Array:
         """The rows of tokens: `(batch, length, heads, width)`, in the table's dtype.
 
@@ -267,7 +267,7 @@ class Engram:
         return rows if out is None else out
 
     def prefetch(
-        self, tokens: npt.ArrayLike, layer: Optional[int] = None, last: Optional[int] = None
+        self, tokens: npt.ArrayLike, layer: int | None = None, last: int | None = None
     ) -> Ticket:
         """Begins to fetch the rows of tokens and returns at once."""
         ids, wanted, shape = self._request(tokens, layer, last)
@@ -275,7 +275,7 @@ class Engram:
         return Ticket(self._lookup.prefetch(ids, wanted), shape)
 
     def _request(
-        self, tokens: Any, layer: Optional[int], last: Optional[int]
+        self, tokens: Any, layer: int | None, last: int | None
     ) -> tuple[Array, dict[str, Any], list[int]]:
         """The token ids, which of their rows are wanted, and the shape of the row ids."""
         ids = arrays.keys(tokens)
@@ -295,7 +295,7 @@ class Ticket:
         self._ticket = ticket
         self._shape = shape
 
-    def wait(self, out: Optional[Array] = None, timeout: Optional[float] = None) -> Array:
+    def wait(self, out: Array | None = None, timeout: float | None = None) -> Array:
         """The rows, once, as `Engram.lookup` brings them.
 
         Raises `DeadlineError` if they are not there within `timeout` seconds, and gives them up.

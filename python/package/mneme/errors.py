@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import typing
 from collections.abc import Sequence
-from typing import Any, Optional
+from typing import Any
 
 if typing.TYPE_CHECKING:
     import numpy.typing as npt
@@ -22,27 +22,27 @@ class MnemeError(Exception):
     """Any failure of the service or its client."""
 
     #: The table that the call was about.
-    table: Optional[str] = None
+    table: str | None = None
     #: The key that was refused; the first, where there are several.
     key: Any = None
     #: The limit that was reached, or the number of rows that a key is beyond.
-    limit: Optional[int] = None
+    limit: int | None = None
     #: The keys of a push that are known not to be applied: an array of uint64, or of strings. It is
     #: `None` unless this is the error of a push that can be resumed.
-    not_applied: Optional[npt.NDArray[Any]] = None
+    not_applied: npt.NDArray[Any] | None = None
     #: The keys of such a push that may or may not be applied.
-    in_doubt: Optional[npt.NDArray[Any]] = None
+    in_doubt: npt.NDArray[Any] | None = None
     #: The errors of the other tables of the same call, or of the other background pushes that the
     #: same `flush` found.
     others: Sequence[MnemeError] = ()
 
-    _push: Optional[FailedPush] = None
+    _push: FailedPush | None = None
 
     def _with(self: _E, **attributes: Any) -> _E:
         vars(self).update(attributes)
         return self
 
-    def resume(self, deadline: Optional[float] = None) -> Pushed:
+    def resume(self, deadline: float | None = None) -> Pushed:
         """Finishes the push that raised this error, so that each key is applied exactly once.
 
         The nodes are asked first whether they applied the keys `in_doubt`. Then only the keys that
@@ -84,7 +84,7 @@ class NotFiniteError(InvalidError):
     """A value, or the sum of a key's values, is not finite. Nothing was applied."""
 
     #: The index of the value in the push, where it is known.
-    index: Optional[int] = None
+    index: int | None = None
 
 
 class OutOfRangeError(MnemeError, IndexError):
@@ -132,7 +132,7 @@ class QuotaError(LimitError):
     #: "max_bytes", "max_tables", "rows_per_s" or "bytes_per_s".
     quota: str = ""
     #: The seconds after which a rate allows the call; `None` if waiting does not help.
-    retry_after: Optional[float] = None
+    retry_after: float | None = None
 
 
 class UnavailableError(MnemeError, ConnectionError):

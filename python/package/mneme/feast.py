@@ -18,8 +18,8 @@ import re
 import struct
 import threading
 import warnings
-from collections.abc import Iterable, Sequence
-from typing import Any, Callable, Literal, NamedTuple, Optional, TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import numpy as np
 from feast.infra.key_encoding_utils import serialize_entity_key
@@ -46,7 +46,7 @@ _HEAD = struct.Struct("<16sqH")
 #: The start of a feature: the hash of its name, and the length of its value.
 _FEATURE = struct.Struct("<4sH")
 
-_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.timezone.utc)
+_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _MICROSECOND = datetime.timedelta(microseconds=1)
 
 
@@ -55,7 +55,7 @@ class MnemeOnlineStoreConfig(FeastConfigBaseModel):
 
     type: Literal["mneme.feast.MnemeOnlineStore"] = "mneme.feast.MnemeOnlineStore"
     #: The cluster's `client.toml`, relative to the repository. By default `mneme.connect` finds it.
-    config: Optional[str] = None
+    config: str | None = None
     #: The row size of a new table. An entity takes 26 B, and each feature 6 B and its value.
     row_bytes: int = 512
     #: The copies of each shard of a new table.
@@ -73,7 +73,7 @@ class _Row(NamedTuple):
     is_inherited: bool = False
 
     @classmethod
-    def read(cls, row: bytes) -> Optional[_Row]:
+    def read(cls, row: bytes) -> _Row | None:
         """Returns `None` for the zeros that answer a missing key."""
         digest, event_us, count = _HEAD.unpack_from(row)
         values, at = {}, _HEAD.size
@@ -117,19 +117,19 @@ def _table_name(project: str, view: str) -> str:
 
 def _microseconds(time: datetime.datetime) -> int:
     """A time without a zone is in UTC, as everywhere in Feast."""
-    aware = time if time.tzinfo else time.replace(tzinfo=datetime.timezone.utc)
+    aware = time if time.tzinfo else time.replace(tzinfo=datetime.UTC)
     return (aware - _EPOCH) // _MICROSECOND
 
 
-def _version(config: Any, view: Any) -> Optional[int]:
+def _version(config: Any, view: Any) -> int | None:
     """The version of a view that is meant, or `None` if the registry keeps no versions online."""
     if not getattr(config.registry, "enable_online_feature_view_versioning", False):
         return None
-    asked: Optional[int] = view.projection.version_tag
+    asked: int | None = view.projection.version_tag
     return asked if asked is not None else view.current_version_number or 0
 
 
-def _find(table: Table, digests: Sequence[bytes]) -> list[Optional[_Row]]:
+def _find(table: Table, digests: Sequence[bytes]) -> list[_Row | None]:
     rows = table.pull(np.array([_key(digest) for digest in digests], np.uint64))
     return [_Row.read(row.tobytes()) for row in rows]
 
@@ -144,7 +144,7 @@ def _key(digest: bytes) -> int:
 
 def _pull(
     table: Table, config: Any, view: Any, entities: Iterable[Any]
-) -> tuple[list[int], list[bytes], list[Optional[_Row]]]:
+) -> tuple[list[int], list[bytes], list[_Row | None]]:
     """The key of each entity's row, the digest that tells it from others of that key, and the row.
 
     Until a version or an earlier one has a row for an entity, it has the one from before versions
@@ -167,9 +167,9 @@ def _pull(
     return [_key(digest) for digest in own], [digest[8:24] for digest in own], rows
 
 
-def _config_file(config: Any) -> Optional[str]:
+def _config_file(config: Any) -> str | None:
     """A relative path starts at the repository, or else at the working directory."""
-    given: Optional[str] = config.online_store.config
+    given: str | None = config.online_store.config
     if given is None or config.repo_path is None:
         return given
     found = os.path.join(config.repo_path, given)
@@ -215,7 +215,7 @@ class MnemeOnlineStore(OnlineStore):
     _versioned_read_supported = True
 
     def __init__(self) -> None:
-        self._client: Optional[Client] = None
+        self._client: Client | None = None
         self._tables: dict[str, Table] = {}
         # A lock for each process, because one that is held at a fork stays held in the child.
         self._connecting: dict[int, threading.Lock] = {}
@@ -247,7 +247,7 @@ class MnemeOnlineStore(OnlineStore):
             raise InvalidError(f"table '{table.name}' was not made by Feast: rename it or the view")
 
     def online_write_batch(
-        self, config: Any, table: Any, data: Sequence[Any], progress: Optional[Callable[[int], Any]]
+        self, config: Any, table: Any, data: Sequence[Any], progress: Callable[[int], Any] | None
     ) -> None:
         """Stores the features of entities, unless their rows have a later event time."""
         for first in range(0, len(data), ENTITIES_AT_ONCE):
@@ -262,15 +262,15 @@ class MnemeOnlineStore(OnlineStore):
         config: Any,
         table: Any,
         entity_keys: Sequence[Any],
-        requested_features: Optional[Sequence[str]] = None,
-    ) -> list[tuple[Optional[datetime.datetime], Optional[dict[str, Any]]]]:
+        requested_features: Sequence[str] | None = None,
+    ) -> list[tuple[datetime.datetime | None, dict[str, Any] | None]]:
         """The event time and the features of each entity, or `(None, None)` if it has none."""
         _, digests, rows = self._on_table(
             config, table, lambda own: _pull(own, config, table, entity_keys)
         )
         wanted = requested_features or [feature.name for feature in table.features]
         names = {_hash(name): name for name in wanted}
-        found: list[tuple[Optional[datetime.datetime], Optional[dict[str, Any]]]] = []
+        found: list[tuple[datetime.datetime | None, dict[str, Any] | None]] = []
         for digest, row in zip(digests, rows):
             if row is None or row.digest != digest or not row.values:
                 found.append((None, None))

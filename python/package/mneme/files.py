@@ -7,7 +7,7 @@ import pathlib
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Optional, Union
+from typing import Any
 
 from mneme import _mneme, arrays, words
 
@@ -28,7 +28,7 @@ class Imported:
     generation: int
     #: The column of the file that the keys were taken from. Without one row ids are positions, or
     #: the keys came from a file of their own.
-    key_column: Optional[str]
+    key_column: str | None
     #: The columns that are neither keys nor values.
     left_out: list[str]
     #: The columns or tensors of the values, in the order of a row.
@@ -42,29 +42,29 @@ class Imported:
     #: Bad rows that were skipped.
     skipped_rows: int = field(default=0, compare=False)
     #: Why the first of them is bad.
-    first_skipped: Optional[str] = field(default=None, compare=False)
+    first_skipped: str | None = field(default=None, compare=False)
     #: Rows that were left out because another row has their key.
     duplicate_rows: int = field(default=0, compare=False)
     #: Whether the table was emptied first, or would be.
     emptied: bool = field(default=False, compare=False)
     #: The rows of the mutable table that a sealed version replaced. A rollback brings them back.
-    replaced_rows: Optional[int] = field(default=None, compare=False)
+    replaced_rows: int | None = field(default=None, compare=False)
     #: The seed of the initializer that the table took from the file.
-    row_seed: Optional[str] = field(default=None, compare=False)
+    row_seed: str | None = field(default=None, compare=False)
     #: What the caller should check. Each is also issued as a `UserWarning`.
     warnings: Sequence[str] = field(default=(), compare=False)
     #: The first rows of a dry run, each with its "key" and its "values".
     first_rows: Sequence[dict[str, Any]] = field(default=(), compare=False)
     #: The snapshot that a delta leads to.
-    snapshot: Optional[str] = field(default=None, compare=False)
+    snapshot: str | None = field(default=None, compare=False)
     #: The keys that a delta or a merge deleted.
     deleted_rows: int = field(default=0, compare=False)
     #: Whether the table held the result of a delta before, so that nothing was stored.
     already_applied: bool = field(default=False, compare=False)
     #: With `quantize`: that word as "to", and the absolute "max_error" and "mean_error".
-    quantized: Optional[dict[str, Any]] = field(default=None, compare=False)
+    quantized: dict[str, Any] | None = field(default=None, compare=False)
     #: Of a merge: its "base", the "replaced_rows", "added_rows" and "deleted_rows", and all "rows".
-    merged: Optional[dict[str, int]] = field(default=None, compare=False)
+    merged: dict[str, int] | None = field(default=None, compare=False)
     #: Whether the replaced table had shards that were lost or on dead nodes, and so no rollback.
     replaced_incomplete: bool = field(default=False, compare=False)
 
@@ -92,11 +92,11 @@ class Exported:
 
 def version_options(
     *,
-    cast: Optional[object],
-    quantize: Optional[str],
-    shards: Optional[int],
+    cast: object | None,
+    quantize: str | None,
+    shards: int | None,
     min_rows: int,
-    if_version: Optional[int],
+    if_version: int | None,
     no_publish: bool,
     replace_previous: bool,
 ) -> dict[str, Any]:
@@ -127,7 +127,7 @@ def keys_to_delete(given: Any, argument: str = "delete_keys") -> Any:
     return arrays.keys(keys if len(keys) else []).ravel()
 
 
-def names(given: Union[str, Sequence[str], None]) -> list[str]:
+def names(given: str | Sequence[str] | None) -> list[str]:
     """One name or several as a list."""
     return [given] if isinstance(given, str) else [str(name) for name in given or ()]
 
@@ -140,7 +140,7 @@ def warn(lines: Sequence[str], stacklevel: int = 4) -> list[str]:
     return lines
 
 
-def local_path(name: str, given: Union[str, os.PathLike[str]]) -> pathlib.Path:
+def local_path(name: str, given: str | os.PathLike[str]) -> pathlib.Path:
     """The path of the argument `name`. A URL is refused, since it would become a local folder."""
     fault = _mneme.fault_of_path(os.fspath(given))
     if fault is not None:

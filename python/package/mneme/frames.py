@@ -6,7 +6,7 @@ Keys and values are chosen by the rule of `mneme import`. The package imports ne
 from __future__ import annotations
 
 import importlib
-from typing import TYPE_CHECKING, Any, Optional
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -32,7 +32,7 @@ def import_dataframe(
     wanted: dict[str, Any],
     skip_bad_rows: bool,
     dry_run: bool,
-    deadline: Optional[float],
+    deadline: float | None,
 ) -> files.Imported:
     """See `Table.import_dataframe`."""
     if wanted["no_keys"] and wanted["keys"] is not None:
@@ -152,7 +152,7 @@ def _check_keys(ids: Array, described: dict[str, Any]) -> None:
                 raise error._with(table=name, key=arrays.key(key), limit=described["rows"])
 
 
-def export_dataframe(table: Table, library: str, deadline: Optional[float]) -> Any:
+def export_dataframe(table: Table, library: str, deadline: float | None) -> Any:
     """See `Table.export_dataframe`."""
     make = importlib.import_module(library).DataFrame
     pieces = list(table.scan(deadline=deadline))

@@ -11,7 +11,8 @@ import contextlib
 import functools
 import importlib
 import sys
-from typing import Any, Callable, Optional
+from collections.abc import Callable
+from typing import Any
 
 from mneme import _mneme
 from mneme.table import Table
@@ -71,7 +72,7 @@ def _install() -> None:
             setattr(owner, name, _in_thread(getattr(owner, name), must_end=name == "get"))
     wait, wait_in_thread = _mneme.Job.wait, _in_thread(_mneme.Job.wait)
 
-    def wait_for(job: _mneme.Job, timeout: Optional[float] = None) -> bool:
+    def wait_for(job: _mneme.Job, timeout: float | None = None) -> bool:
         first = IN_PLACE_S if timeout is None else min(timeout, IN_PLACE_S)
         return bool(wait(job, first) or (first != timeout and wait_in_thread(job, timeout)))
 
@@ -88,7 +89,7 @@ def _in_thread(call: Callable[..., Any], must_end: bool = False) -> Callable[...
     """With `must_end` a timeout is raised only after the call, which writes to its buffers."""
     gevent = sys.modules["gevent"]
 
-    def outcome(arguments: Any, options: Any) -> tuple[Any, Optional[Exception]]:
+    def outcome(arguments: Any, options: Any) -> tuple[Any, Exception | None]:
         try:
             return call(*arguments, **options), None
         except Exception as error:  # the pool would print it

@@ -12,7 +12,8 @@ import os
 import pathlib
 import shutil
 import uuid
-from typing import Any, Callable, Union
+from collections.abc import Callable
+from typing import Any
 
 import torch
 from lightning import pytorch as pl
@@ -26,7 +27,7 @@ __all__ = ["Tables", "load"]
 #: The key of a checkpoint that names the subfolder with its tables.
 _KEY = "mneme_tables"
 
-Path = Union[str, os.PathLike[str]]
+Path = str | os.PathLike[str]
 
 
 class Tables(pl.Callback):

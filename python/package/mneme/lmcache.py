@@ -8,7 +8,7 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Optional
+from typing import Any
 
 import numpy as np
 
@@ -17,7 +17,7 @@ from mneme.adapters import Buffers, Store
 __all__ = ["Connector"]
 
 #: A batch's id, whether it succeeded, its error, and the result for each key.
-Completion = tuple[int, bool, str, Optional[list[bool]]]
+Completion = tuple[int, bool, str, list[bool] | None]
 
 
 class Connector:

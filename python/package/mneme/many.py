@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Optional, TypeVar, Union
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 #: A table or its name.
-Target = TypeVar("Target", bound=Union[Table, str])
+Target = TypeVar("Target", bound=Table | str)
 
 #: An option for all tables of a call, or for each of them.
-PerTable = Union[T, Mapping[Any, T]]
+PerTable = T | Mapping[Any, T]
 
 
 def pulls(
-    keys: Mapping[Target, Any], out: Optional[Mapping[Target, Any]], missing: Any
-) -> tuple[dict[Target, Any], Optional[list[Any]], Any]:
+    keys: Mapping[Target, Any], out: Mapping[Target, Any] | None, missing: Any
+) -> tuple[dict[Target, Any], list[Any] | None, Any]:
     """The keys by table, each table's `out` if any has one, and one `missing` or each table's."""
     if type(keys) is not dict:
         keys = dict(_mapping(keys))
@@ -40,8 +40,8 @@ def pulls(
 
 
 def offsets(
-    given: Mapping[Target, Any], keys: Mapping[Target, Any], out: Optional[Mapping[Target, Any]]
-) -> list[Optional[list[int]]]:
+    given: Mapping[Target, Any], keys: Mapping[Target, Any], out: Mapping[Target, Any] | None
+) -> list[list[int] | None]:
     """Where the bags of each table begin, if its sums are wanted."""
     if not isinstance(given, Mapping):
         raise TypeError(
@@ -112,7 +112,7 @@ class _NoJob:
     def done(self) -> bool:
         return True
 
-    def wait(self, timeout: Optional[float] = None) -> bool:
+    def wait(self, timeout: float | None = None) -> bool:
         return True
 
     def cancel(self) -> None:

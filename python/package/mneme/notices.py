@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from typing import Literal, Optional
+from typing import Literal
 
 from mneme import _mneme
 
@@ -19,8 +19,8 @@ def of_remaining(
     link: _mneme.Link,
     kind: Literal["table", "repository", "tenant"],
     name: str,
-    principal: Optional[str],
-    level: Optional[str] = None,
+    principal: str | None,
+    level: str | None = None,
 ) -> None:
     """Logs the access that remains after some was taken away."""
     for line in _mneme.remaining_access(link, kind, name, principal, level):
@@ -38,7 +38,7 @@ def of_each(warnings: Iterable[str]) -> None:
         _log.warning("%s", line)
 
 
-def of_engram_version(table: _mneme.Table, seen: Optional[int]) -> int:
+def of_engram_version(table: _mneme.Table, seen: int | None) -> int:
     """Logs that an Engram table has another version than at the call that returned `seen`."""
     switches = table._version_switches()
     if seen is not None and switches > seen:

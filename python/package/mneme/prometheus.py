@@ -14,7 +14,7 @@ import os
 import re
 import threading
 from collections.abc import Iterator, Mapping
-from typing import Any, Optional
+from typing import Any
 
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -67,7 +67,7 @@ class Collector:
     def __init__(
         self,
         client: Client,
-        labels: Optional[Mapping[str, str]] = None,
+        labels: Mapping[str, str] | None = None,
         *,
         by_process: bool = False,
         by_bundle: bool = False,
@@ -82,7 +82,7 @@ class Collector:
         self._process = os.getpid()
         self._labels |= {"pid": str(self._process)} if self._by_process else {}
         self._lock = threading.Lock()
-        self._asking: Optional[threading.Thread] = None
+        self._asking: threading.Thread | None = None
         self._dropped: set[str] = set()
         #: The counts of the last scrape by table and operation, and the sums of their increases by
         #: labels. A sum must not fall when the client forgets an old version.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from typing import Any, Optional
+from typing import Any
 
 from ray.data import Dataset, Datasource, ReadTask, read_datasource
 from ray.data.block import BlockMetadata
@@ -18,12 +18,12 @@ from mneme.versions import VersionJob
 __all__ = ["read", "write"]
 
 
-def _blocks(partition: arrow.Partition, deadline: Optional[float]) -> Iterator[Any]:
+def _blocks(partition: arrow.Partition, deadline: float | None) -> Iterator[Any]:
     return map(arrow.library().table, partition.batches(deadline=deadline))
 
 
 class _MnemeDatasource(Datasource):
-    def __init__(self, table: Table, deadline: Optional[float]) -> None:
+    def __init__(self, table: Table, deadline: float | None) -> None:
         super().__init__()
         self.partitions = checked_table(table).partitions()
         self._deadline = deadline
@@ -39,7 +39,7 @@ class _MnemeDatasource(Datasource):
         ]
 
 
-def read(table: Table, *, deadline: Optional[float] = None) -> Dataset:
+def read(table: Table, *, deadline: float | None = None) -> Dataset:
     """A Dataset with a task for each of `Table.partitions`."""
     source = _MnemeDatasource(table, deadline)
     return read_datasource(source, override_num_blocks=len(source.partitions))

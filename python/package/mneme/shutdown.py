@@ -7,7 +7,7 @@ import contextlib
 import functools
 import os
 import sys
-from typing import TYPE_CHECKING, NoReturn, Optional
+from typing import TYPE_CHECKING, NoReturn
 from weakref import WeakSet
 
 from mneme import _mneme, green
@@ -24,7 +24,7 @@ clients: WeakSet[Client] = WeakSet()
 _left: set[Pushes] = set()
 
 #: The worker process that waits for its pushes when it ends.
-_worker: Optional[int] = None
+_worker: int | None = None
 
 
 def leave(pushes: Pushes) -> None:

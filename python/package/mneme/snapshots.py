@@ -16,7 +16,7 @@ import time
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, Optional, Union
+from typing import Any, Literal
 
 from mneme import _mneme, files, notices, words
 from mneme.errors import DeadlineError, InvalidError, MnemeError
@@ -25,7 +25,7 @@ from mneme.table import Table, after_reset
 #: How long a wait blocks before Python's signal handlers run, in seconds.
 _WAIT_STEP_S = 0.05
 
-Tables = Union[str, Table, Sequence[Union[str, Table]]]
+Tables = str | Table | Sequence[str | Table]
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class Created:
     tables: list[str]
     rows: int
     #: The snapshot that the rows were compared with.
-    since: Optional[str]
+    since: str | None
     #: The rows that were written. The others equal those of the base snapshot.
     written_rows: int
     #: The size of the new files, including the list of all keys with their hashes.
@@ -60,7 +60,7 @@ class PendingSnapshot:
         self._native = native
         self._process = os.getpid()
         self._lock = threading.Lock()
-        self._outcome: Union[Created, MnemeError, None] = None
+        self._outcome: Created | MnemeError | None = None
         _unreported.add(self)
 
     @property
@@ -76,7 +76,7 @@ class PendingSnapshot:
         """Gives the snapshot up, unless it is nearly complete. Its files are removed."""
         self._native.cancel()
 
-    def wait(self, timeout: Optional[float] = None) -> Created:
+    def wait(self, timeout: float | None = None) -> Created:
         """Waits until the files are durable and the snapshot can be restored.
 
         Raises `SnapshotError` if it was aborted. Raises `DeadlineError` after `timeout` seconds;
@@ -102,7 +102,7 @@ class PendingSnapshot:
 _unreported: set[PendingSnapshot] = set()
 
 
-def finish_snapshots(link: Optional[_mneme.Link]) -> None:
+def finish_snapshots(link: _mneme.Link | None) -> None:
     """Waits for the unreported snapshots of one client or of all, and warns of failed ones."""
     for snapshot in list(_unreported):
         if snapshot._process == os.getpid() and link in (None, snapshot._link):
@@ -112,12 +112,12 @@ def finish_snapshots(link: Optional[_mneme.Link]) -> None:
                 warnings.warn(str(error), RuntimeWarning, stacklevel=3)
 
 
-def _names(tables: Optional[Tables]) -> list[str]:
+def _names(tables: Tables | None) -> list[str]:
     listed = [tables] if isinstance(tables, (str, Table)) else tables or ()
     return [table if isinstance(table, str) else table._checked_name() for table in listed]
 
 
-def _group(given: Union[str, int, None]) -> Optional[str]:
+def _group(given: str | int | None) -> str | None:
     return None if given is None else str(given)
 
 
@@ -128,7 +128,7 @@ def _count(name: str, given: Any) -> int:
     return count
 
 
-def _every(given: Optional[int]) -> Optional[int]:
+def _every(given: int | None) -> int | None:
     return None if given is None else _count("full_every", given)
 
 
@@ -140,13 +140,13 @@ class Snapshots:
     """
 
     def __init__(
-        self, link: _mneme.Link, place: Union[str, os.PathLike[str]], deadline: Optional[float]
+        self, link: _mneme.Link, place: str | os.PathLike[str], deadline: float | None
     ) -> None:
         if not isinstance(place, str):
             place = os.path.join(os.path.abspath(files.local_path("place", place)), "")
         self._native = _mneme.Snapshots(link, place, deadline)
         #: The options of the bundle's version that `restore` makes, for `Client.publish_bundle`.
-        self._into: Optional[dict[str, Any]] = None
+        self._into: dict[str, Any] | None = None
         self._link = link
 
     def __repr__(self) -> str:
@@ -156,10 +156,10 @@ class Snapshots:
         self,
         tables: Tables,
         *,
-        name: Optional[str] = None,
-        since: Optional[str] = None,
-        group: Union[str, int, None] = None,
-        full_every: Optional[int] = None,
+        name: str | None = None,
+        since: str | None = None,
+        group: str | int | None = None,
+        full_every: int | None = None,
     ) -> PendingSnapshot:
         """Begins a snapshot, and returns as soon as the point of every shard is fixed.
 
@@ -179,10 +179,10 @@ class Snapshots:
         self,
         tables: Tables,
         *,
-        name: Optional[str] = None,
-        since: Optional[str] = None,
-        group: Union[str, int, None] = None,
-        full_every: Optional[int] = None,
+        name: str | None = None,
+        since: str | None = None,
+        group: str | int | None = None,
+        full_every: int | None = None,
     ) -> Created:
         """Takes a snapshot with the options of `begin`, and waits until it is complete.
 
@@ -195,11 +195,11 @@ class Snapshots:
     def create_all(
         self,
         *,
-        name: Optional[str] = None,
-        since: Optional[str] = None,
-        group: Union[str, int, None] = None,
-        full_every: Optional[int] = None,
-        keep: Optional[int] = None,
+        name: str | None = None,
+        since: str | None = None,
+        group: str | int | None = None,
+        full_every: int | None = None,
+        keep: int | None = None,
     ) -> dict[str, Any]:
         """Takes a snapshot of all tables, and returns what `snapshot create --all --json` prints.
 
@@ -217,19 +217,19 @@ class Snapshots:
         name: str = "latest",
         *,
         all: bool = False,
-        tables: Optional[Tables] = None,
-        rename: Union[str, Mapping[str, str], None] = None,
+        tables: Tables | None = None,
+        rename: str | Mapping[str, str] | None = None,
         replace: bool = False,
         replace_previous: bool = False,
         seal: bool = False,
-        shards: Optional[int] = None,
-        replicas: Optional[int] = None,
-        nodes: Optional[int] = None,
-        tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
-        cast: Optional[object] = None,
-        quantize: Optional[Literal["int8", "int4"]] = None,
+        shards: int | None = None,
+        replicas: int | None = None,
+        nodes: int | None = None,
+        tier: Literal["auto", "dram", "cxl", "disk"] | None = None,
+        cast: object | None = None,
+        quantize: Literal["int8", "int4"] | None = None,
         min_rows: int = 0,
-        if_version: Optional[int] = None,
+        if_version: int | None = None,
         no_publish: bool = False,
         grants: bool = False,
         rows_only: bool = False,
@@ -307,8 +307,8 @@ class Snapshots:
 
     def export_delta(
         self,
-        table: Union[str, Table],
-        path: Union[str, os.PathLike[str]],
+        table: str | Table,
+        path: str | os.PathLike[str],
         *,
         since: str,
         until: str = "latest",
@@ -335,9 +335,9 @@ class Repositories:
     def add(
         self,
         name: str,
-        url: Union[str, os.PathLike[str]],
+        url: str | os.PathLike[str],
         *,
-        group: Union[str, int, None] = None,
+        group: str | int | None = None,
         read_only: bool = False,
     ) -> None:
         """Adds a directory that all nodes share, or "s3://BUCKET/PREFIX".
@@ -359,7 +359,7 @@ class Repositories:
         _mneme.set_repository(self._link, name, None, None, False)
 
     def grant(
-        self, name: str, principal: str, level: Optional[Literal["read", "write", "admin"]]
+        self, name: str, principal: str, level: Literal["read", "write", "admin"] | None
     ) -> None:
         """Lets a client list and restore, also create, or also delete. `None` revokes.
 

@@ -7,7 +7,7 @@ import pickle
 import weakref
 from collections.abc import Iterator
 from functools import partial
-from typing import Any, Optional
+from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.datasource import DataSource, DataSourceReader, InputPartition
@@ -28,7 +28,7 @@ _sessions: weakref.WeakSet[SparkSession] = weakref.WeakSet()
 
 
 class _Reader(DataSourceReader):  # type: ignore[misc, unused-ignore]
-    def __init__(self, parts: list[arrow.Partition], deadline: Optional[float]) -> None:
+    def __init__(self, parts: list[arrow.Partition], deadline: float | None) -> None:
         self._parts, self._deadline = parts, deadline
 
     def partitions(self) -> list[InputPartition]:
@@ -51,7 +51,7 @@ class _Source(DataSource):  # type: ignore[misc, unused-ignore]
         return _Reader(*pickle.loads(base64.b64decode(self.options["partitions"])))
 
 
-def read(spark: SparkSession, table: Table, *, deadline: Optional[float] = None) -> DataFrame:
+def read(spark: SparkSession, table: Table, *, deadline: float | None = None) -> DataFrame:
     """A DataFrame with a task for each of `Table.partitions`.
 
     Spark has no unsigned integers: keys from 2^63 on are negative, and u8 becomes `short`.

@@ -8,8 +8,8 @@ import functools
 import json
 import os
 import warnings
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, Union, overload
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 import numpy as np
 import numpy.typing as npt
@@ -78,7 +78,7 @@ class Table(_mneme.Table):
     """
 
     _client: Client
-    _current: Optional[Table] = None
+    _current: Table | None = None
     _is_of_bundle = False
     #: Whether it stands for a name in one call.
     _is_name = False
@@ -88,8 +88,8 @@ class Table(_mneme.Table):
         client: Client,
         name: str,
         now: bool = True,
-        _max_staleness: Optional[float] = None,
-        _like: Optional[Table] = None,
+        _max_staleness: float | None = None,
+        _like: Table | None = None,
     ) -> Table:
         table: Table = super().__new__(cls, client._link, name, now, _max_staleness, _like)
         table._client = client
@@ -121,7 +121,7 @@ class Table(_mneme.Table):
             return False
         return bool(status[0] == Status.FOUND)
 
-    def with_max_staleness(self, seconds: Optional[float]) -> Table:
+    def with_max_staleness(self, seconds: float | None) -> Table:
         """Another handle, whose pulls of mutable rows any copy may answer.
 
         They go on through a fail-over and a short outage of the catalogue. They see every push that
@@ -140,7 +140,7 @@ class Table(_mneme.Table):
             self._current = self.with_max_staleness(None)
         return self if self._current is None else self._current
 
-    def delete(self, keys: npt.ArrayLike, deadline: Optional[float] = None) -> _mneme.Pushed:
+    def delete(self, keys: npt.ArrayLike, deadline: float | None = None) -> _mneme.Pushed:
         """Deletes rows and their optimizer state. Keys without a row are fine."""
         return self.push(keys, mode="delete", deadline=deadline)
 
@@ -149,7 +149,7 @@ class Table(_mneme.Table):
         keys: Any,
         out: Any,
         missing: Missing = "default",
-        deadline: Optional[float] = None,
+        deadline: float | None = None,
     ) -> device.DevicePull:
         """Pulls into a CUDA tensor, and says which way the rows took. `keys` may be on a GPU too.
 
@@ -163,51 +163,51 @@ class Table(_mneme.Table):
     def pull_async(
         self,
         keys: npt.ArrayLike,
-        out: Optional[Array] = None,
+        out: Array | None = None,
         missing: Missing = "default",
-        deadline: Optional[float] = None,
+        deadline: float | None = None,
         return_status: Literal[False] = False,
         *,
-        default: Optional[npt.ArrayLike] = None,
-        default_rows: Optional[npt.ArrayLike] = None,
+        default: npt.ArrayLike | None = None,
+        default_rows: npt.ArrayLike | None = None,
     ) -> Call[Array]: ...
 
     @overload
     def pull_async(
         self,
         keys: npt.ArrayLike,
-        out: Optional[Array] = None,
+        out: Array | None = None,
         missing: Missing = "default",
-        deadline: Optional[float] = None,
+        deadline: float | None = None,
         *,
         return_status: Literal[True],
-        default: Optional[npt.ArrayLike] = None,
-        default_rows: Optional[npt.ArrayLike] = None,
+        default: npt.ArrayLike | None = None,
+        default_rows: npt.ArrayLike | None = None,
     ) -> Call[tuple[Array, Statuses]]: ...
 
     @overload
     def pull_async(
         self,
         keys: npt.ArrayLike,
-        out: Optional[Array] = None,
+        out: Array | None = None,
         missing: Missing = "default",
-        deadline: Optional[float] = None,
+        deadline: float | None = None,
         return_status: bool = False,
         *,
-        default: Optional[npt.ArrayLike] = None,
-        default_rows: Optional[npt.ArrayLike] = None,
+        default: npt.ArrayLike | None = None,
+        default_rows: npt.ArrayLike | None = None,
     ) -> Call[Any]: ...
 
     def pull_async(
         self,
         keys: npt.ArrayLike,
-        out: Optional[Array] = None,
+        out: Array | None = None,
         missing: Missing = "default",
-        deadline: Optional[float] = None,
+        deadline: float | None = None,
         return_status: bool = False,
         *,
-        default: Optional[npt.ArrayLike] = None,
-        default_rows: Optional[npt.ArrayLike] = None,
+        default: npt.ArrayLike | None = None,
+        default_rows: npt.ArrayLike | None = None,
     ) -> Call[Any]:
         """`pull` in the background: await it, or take its `result()`.
 
@@ -223,12 +223,12 @@ class Table(_mneme.Table):
     def push(
         self,
         keys: npt.ArrayLike,
-        values: Optional[npt.ArrayLike] = None,
+        values: npt.ArrayLike | None = None,
         mode: Mode = "gradient",
-        step: Optional[int] = None,
-        deadline: Optional[float] = None,
+        step: int | None = None,
+        deadline: float | None = None,
         *,
-        lr: Optional[float] = None,
+        lr: float | None = None,
     ) -> _mneme.Pushed:
         deadline = self._client._pushes.deferred.wait(self._client._link, [self.name], deadline)
         return super().push(keys, values, mode, step, deadline, lr=lr)
@@ -245,12 +245,12 @@ class Table(_mneme.Table):
     def push_async(
         self,
         keys: npt.ArrayLike,
-        values: Optional[npt.ArrayLike] = None,
+        values: npt.ArrayLike | None = None,
         mode: Mode = "gradient",
-        step: Optional[int] = None,
-        deadline: Optional[float] = None,
+        step: int | None = None,
+        deadline: float | None = None,
         *,
-        lr: Optional[float] = None,
+        lr: float | None = None,
     ) -> Call[_mneme.Pushed]:
         """`push` in the background: await it, take its `result()`, or `flush` later.
 
@@ -259,7 +259,7 @@ class Table(_mneme.Table):
         """
         return self._client._begin_pushes([(self, keys, values, mode, step, lr)], deadline)[0]
 
-    def flush(self, timeout: Optional[float] = None) -> None:
+    def flush(self, timeout: float | None = None) -> None:
         """Waits until all background pushes to this table have ended.
 
         Raises the first error that was not reported yet; `DeadlineError` after `timeout` seconds.
@@ -267,7 +267,7 @@ class Table(_mneme.Table):
         self._client._pushes.flush(self.name, timeout)
 
     def scan(
-        self, rows_max: int = 4096, deadline: Optional[float] = None, *, partial: bool = False
+        self, rows_max: int = 4096, deadline: float | None = None, *, partial: bool = False
     ) -> Iterator[tuple[Array, Array]]:
         """All rows, in pieces of `rows_max` at most: `(keys, rows)`, in no particular order.
 
@@ -330,7 +330,7 @@ class Table(_mneme.Table):
         report = _mneme.table_access(self._client._link, self._checked_name())
         return list(json.loads(report)["access"])
 
-    def where(self, key: Union[int, str]) -> dict[str, Any]:
+    def where(self, key: int | str) -> dict[str, Any]:
         """Where a key's row is, and what every path to it costs: as `mneme where --json`."""
         if isinstance(key, str) and self.key_type == "string":
             return {**self.where(_mneme.string_key(key)), "key": key}
@@ -342,9 +342,7 @@ class Table(_mneme.Table):
         """The table's settings in effect, its rows and bytes: see `Client.describe`."""
         return self._client.describe(self._checked_name())
 
-    def set(
-        self, **options: Union[float, str, Sequence[str], datetime.timedelta, None]
-    ) -> list[str]:
+    def set(self, **options: float | str | Sequence[str] | datetime.timedelta | None) -> list[str]:
         """Changes the learning rate or limits while pushes run: `table.set(lr=0.01)`.
 
         `optimizer` gives a table that has none its optimizer, with that one's options as further
@@ -385,14 +383,14 @@ class Table(_mneme.Table):
 
     def export_file(
         self,
-        path: Union[str, os.PathLike[str]],
+        path: str | os.PathLike[str],
         *,
         state: bool = False,
         min_count: int = 0,
         raw: bool = False,
         partial: bool = False,
-        cast: Optional[object] = None,
-        deadline: Optional[float] = None,
+        cast: object | None = None,
+        deadline: float | None = None,
     ) -> Exported:
         """Writes the rows to a .safetensors, .npy, .npz or .parquet file, as `mneme export` does.
 
@@ -422,12 +420,12 @@ class Table(_mneme.Table):
         self,
         frame: Any,
         *,
-        keys: Optional[str] = None,
+        keys: str | None = None,
         no_keys: bool = False,
-        values: Union[str, Sequence[str], None] = None,
+        values: str | Sequence[str] | None = None,
         skip_bad_rows: bool = False,
         dry_run: bool = False,
-        deadline: Optional[float] = None,
+        deadline: float | None = None,
     ) -> Imported:
         """Assigns the rows of a pandas or polars DataFrame, or of an Arrow table.
 
@@ -446,7 +444,7 @@ class Table(_mneme.Table):
         return import_dataframe(self, frame, wanted, skip_bad_rows, dry_run, deadline)
 
     def export_dataframe(
-        self, library: Literal["pandas", "polars"] = "pandas", *, deadline: Optional[float] = None
+        self, library: Literal["pandas", "polars"] = "pandas", *, deadline: float | None = None
     ) -> Any:
         """All rows as a DataFrame of this library, in order of their keys.
 
@@ -458,7 +456,7 @@ class Table(_mneme.Table):
     from_dataframe = import_dataframe
     to_dataframe = export_dataframe
 
-    def seal(self, *, deadline: Optional[float] = None) -> int:
+    def seal(self, *, deadline: float | None = None) -> int:
         """Makes the rows final, and returns the number of this version. Pushes are refused then.
 
         Background pushes are waited for first, as `flush` does.
@@ -470,8 +468,8 @@ class Table(_mneme.Table):
         self,
         *,
         min_rows: int = 0,
-        if_version: Optional[int] = None,
-        deadline: Optional[float] = None,
+        if_version: int | None = None,
+        deadline: float | None = None,
     ) -> int:
         """Publishes the version that an import with `no_publish` left, at once for all readers.
 
@@ -486,7 +484,7 @@ class Table(_mneme.Table):
             warnings.warn(line, stacklevel=2)
         return generation
 
-    def rollback(self, *, deadline: Optional[float] = None, to_mutable: bool = False) -> int:
+    def rollback(self, *, deadline: float | None = None, to_mutable: bool = False) -> int:
         """Switches to the version that was published before; a second call switches back.
 
         If there is none, or with `to_mutable=True`, it goes back to the mutable table that the
@@ -516,14 +514,14 @@ class Table(_mneme.Table):
         hash_ids: bool = False,
         dry_run: bool = False,
         release_mutable: bool = False,
-        deadline: Optional[float] = None,
+        deadline: float | None = None,
     ) -> dict[str, Any]:
         """Erases rows from this table and all its versions: see `Client.erase`."""
         flags = {"hash_ids": hash_ids, "dry_run": dry_run, "release_mutable": release_mutable}
         return self._client.erase(self, keys, deadline=deadline, **flags)
 
     def recover(
-        self, *, accept_loss: bool = False, deadline: Optional[float] = None
+        self, *, accept_loss: bool = False, deadline: float | None = None
     ) -> dict[str, Any]:
         """Brings lost and damaged shards back with the rows that can still be read.
 
@@ -533,7 +531,7 @@ class Table(_mneme.Table):
         report = self._client._link.recover_table(self._checked_name(), accept_loss, deadline)
         return dict(json.loads(report))
 
-    def verify(self, *, deadline: Optional[float] = None) -> dict[str, Any]:
+    def verify(self, *, deadline: float | None = None) -> dict[str, Any]:
         """Compares the copies of each shard: keys, rows, optimizer state and string ids.
 
         Returns what `mneme table verify --json` prints; its "equal" is the result. Copies are
@@ -541,7 +539,7 @@ class Table(_mneme.Table):
         """
         return dict(json.loads(self._client._link.verify_table(self._checked_name(), deadline)))
 
-    def scrub(self, *, deadline: Optional[float] = None) -> dict[str, Any]:
+    def scrub(self, *, deadline: float | None = None) -> dict[str, Any]:
         """Checks the table's files on all nodes, and writes the damaged ones again.
 
         Returns what `mneme table scrub --json` prints; its "intact" is the result. The call takes

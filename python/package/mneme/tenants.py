@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any, Literal, Optional, Union
+from typing import Any, Literal
 
 from mneme import _mneme, notices, words
 from mneme.errors import InvalidError
 
 #: A new limit, `None` for no limit, or "keep".
-Limit = Union[int, None, Literal["keep"]]
+Limit = int | Literal["keep"] | None
 
 
 class Tenants:
@@ -28,10 +28,10 @@ class Tenants:
         self,
         name: str,
         *,
-        max_bytes: Optional[int] = None,
-        max_tables: Optional[int] = None,
-        rows_per_s: Optional[int] = None,
-        bytes_per_s: Optional[int] = None,
+        max_bytes: int | None = None,
+        max_tables: int | None = None,
+        rows_per_s: int | None = None,
+        bytes_per_s: int | None = None,
         weight: int = 1,
         admins: Sequence[str] = (),
     ) -> None:
@@ -53,7 +53,7 @@ class Tenants:
         max_tables: Limit = "keep",
         rows_per_s: Limit = "keep",
         bytes_per_s: Limit = "keep",
-        weight: Optional[int] = None,
+        weight: int | None = None,
         admins: Sequence[str] = (),
         remove_admins: Sequence[str] = (),
     ) -> None:
@@ -92,7 +92,7 @@ def _whole(name: str, given: Any, bits: int) -> int:
     return number
 
 
-def _limits(*given: Limit) -> list[tuple[str, Optional[int]]]:
+def _limits(*given: Limit) -> list[tuple[str, int | None]]:
     names = ("max_bytes", "max_tables", "rows_per_s", "bytes_per_s")
     return [
         (name.replace("_", "-"), None if limit is None else _whole(name, limit, 64))

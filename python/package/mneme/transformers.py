@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import pathlib
 import warnings
-from typing import Any, Optional, Union
+from typing import Any
 
 import torch
 import transformers
@@ -45,12 +45,12 @@ def create_table(client: Client, name: str, config: Any, **options: Any) -> Tabl
 
 
 def from_pretrained(
-    path: Union[str, os.PathLike[str]],
+    path: str | os.PathLike[str],
     table: Table,
     *,
     model_class: Any = transformers.AutoModelForCausalLM,
-    freeze: Optional[bool] = None,
-    deadline: Optional[float] = None,
+    freeze: bool | None = None,
+    deadline: float | None = None,
     **options: Any,
 ) -> Any:
     """`model_class.from_pretrained(path, **options)` of a Qwen4 model whose rows are in `table`.
@@ -74,8 +74,8 @@ def from_config(
     table: Table,
     *,
     model_class: Any = transformers.AutoModelForCausalLM,
-    freeze: Optional[bool] = None,
-    deadline: Optional[float] = None,
+    freeze: bool | None = None,
+    deadline: float | None = None,
     **options: Any,
 ) -> Any:
     """As `from_pretrained`, but the dense weights are random. The table keeps its rows."""
@@ -89,7 +89,7 @@ def from_config(
     return model
 
 
-def save_pretrained(model: Any, path: Union[str, os.PathLike[str]], **options: Any) -> None:
+def save_pretrained(model: Any, path: str | os.PathLike[str], **options: Any) -> None:
     """`model.save_pretrained(path, **options)` without the rows of its tables.
 
     `from_pretrained` loads the folder with a table that has them, such as one of `Client.publish`.
@@ -128,14 +128,14 @@ class Trainer(transformers.Trainer):
                 warnings.warn(line, stacklevel=2)
         return self.optimizer
 
-    def save_model(self, output_dir: Optional[str] = None, *arguments: Any, **options: Any) -> None:
+    def save_model(self, output_dir: str | None = None, *arguments: Any, **options: Any) -> None:
         """Also saves the tables, in the subfolder `mneme`."""
         with modules.dense_only():
             super().save_model(output_dir, *arguments, **options)
         checkpoint.save_tables(self.model, _subfolder(output_dir or self.args.output_dir))
 
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
-        self._has_loaded: Optional[bool] = False
+        self._has_loaded: bool | None = False
         with modules.dense_only():
             # The trainer of sentence-transformers takes no `model`.
             super()._load_from_checkpoint(resume_from_checkpoint, *[model] * (model is not None))

@@ -7,7 +7,7 @@ import itertools
 import json
 from collections.abc import Iterable, Iterator, Sequence, Sized
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, Optional, Union
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -60,7 +60,7 @@ class _Refusing(Faults):
 
     other_keys = "name another column with keys="
 
-    def __init__(self, table: str, keys: Optional[Array] = None) -> None:
+    def __init__(self, table: str, keys: Array | None = None) -> None:
         super().__init__(0, False, table)
         self._keys = keys
 
@@ -91,8 +91,8 @@ def begin(
     client: Client,
     name: str,
     like: Any,
-    keys: Optional[str],
-    values: Union[str, Sequence[str], None],
+    keys: str | None,
+    values: str | Sequence[str] | None,
     options: dict[str, Any],
 ) -> VersionJob:
     """See `Client.begin_version`."""
@@ -122,7 +122,7 @@ def begin(
 
 
 def _describe_new(
-    name: str, like: Any, cast: Optional[str], wanted: dict[str, Any], options: dict[str, Any]
+    name: str, like: Any, cast: str | None, wanted: dict[str, Any], options: dict[str, Any]
 ) -> None:
     """Adds the keys and rows of a new table to `wanted` and `options`."""
     if _is_empty(like):
@@ -171,7 +171,7 @@ class VersionJob:
     def __init__(self, client: Client, name: str, token: str, wanted: dict[str, Any]) -> None:
         self._client, self._name, self._token, self._wanted = client, name, token, wanted
         self._job = _mneme.VersionJob(name, token)
-        self._committed: Optional[tuple[frozenset[Receipt], files.Imported]] = None
+        self._committed: tuple[frozenset[Receipt], files.Imported] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return VersionJob, (self._client, self._name, self._token, self._wanted)

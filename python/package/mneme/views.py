@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Optional
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -72,7 +72,7 @@ class View:
 
     def __init__(self, mapping: _mneme.Mapping) -> None:
         generation, rows, block_rows, stride_bytes = mapping.layout()
-        self._mapping: Optional[_mneme.Mapping] = mapping
+        self._mapping: _mneme.Mapping | None = mapping
         #: The number of the version.
         self.generation = generation
         #: The table's rows.
@@ -88,7 +88,7 @@ class View:
         #: The rows of each shard. None if it is out of reach.
         self.shards = [self._array(mapping, *shard) for shard in mapping.shards()]
 
-    def _array(self, mapping: _mneme.Mapping, rows: int, address: Optional[int]) -> Optional[Array]:
+    def _array(self, mapping: _mneme.Mapping, rows: int, address: int | None) -> Array | None:
         if address is None and rows:
             return None
         dtype, stride = arrays.row_dtype(self.planes), self.stride_bytes
@@ -149,7 +149,7 @@ class View:
         self.shards, self.addresses = [None] * len(self.shards), [None] * len(self.shards)
 
 
-def drop(link: _mneme.Link, name: str, force: bool, timeout: Optional[float]) -> None:
+def drop(link: _mneme.Link, name: str, force: bool, timeout: float | None) -> None:
     """Drops a table once its views are closed. With `force` they are ended afterwards."""
     table, is_protected = _mneme.viewable(link, name) or (None, False)
     # The drop of a protected table is refused, so there is nothing to wait for.

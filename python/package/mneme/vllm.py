@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterable
 from concurrent import futures
 from importlib import import_module
-from typing import Any, Optional
+from typing import Any
 
 import numpy as np
 from vllm.v1.kv_offload.async_lookup import AsyncLookupManager
@@ -48,7 +48,7 @@ class Tier(SecondaryTierManager):
         *,
         cache: str,
         threads: int = 4,
-        locality: Optional[str] = None,
+        locality: str | None = None,
         parent_ctx: Any = None,
         **options: Any,
     ) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Optional
 
 import numpy as np
 import numpy.typing as npt
@@ -30,7 +29,7 @@ class Step:
         self.table = table
         self._announced: dict[Layer, Ids] = {}
         self._filled: set[Layer] = set()
-        self._switches: Optional[int] = None
+        self._switches: int | None = None
         # Kept between steps, because a new array of a prefill's size costs its page faults.
         self._rows = table.pull(np.empty(0, np.uint64))
 

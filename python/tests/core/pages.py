@@ -17,7 +17,6 @@ import subprocess
 import sys
 import time
 from dataclasses import dataclass
-from typing import Optional
 
 from programs import PACKAGE
 
@@ -45,7 +44,7 @@ class Block:
     language: str
     directive: str
     code: str
-    output: Optional[str]
+    output: str | None
 
     def commands(self) -> list[list[str]]:
         """The words of each line, without comments."""

@@ -9,7 +9,8 @@ import subprocess
 import sys
 import textwrap
 import time
-from typing import Any, Callable, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import mneme
 

@@ -18,9 +18,9 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Callable, NamedTuple, Optional
+from typing import Any, NamedTuple
 
 import mneme
 import numpy as np
@@ -45,7 +45,7 @@ OPTIMIZERS = [
 #: The rows that are not 0, which is what a missing or erased row reads as.
 Rows = dict[int, float]
 #: The published and the previous version of `live`.
-Versions = tuple[Rows, Optional[Rows]]
+Versions = tuple[Rows, Rows | None]
 
 
 class Shape(NamedTuple):
@@ -216,7 +216,7 @@ class History(SeededShell):
         self.mutable = rows
         self.back_up()
 
-    def rows_or_none(self, client: mneme.Client) -> Optional[Rows]:
+    def rows_or_none(self, client: mneme.Client) -> Rows | None:
         try:
             return self.rows_of(client, "team/users")
         except mneme.TableStateError:
@@ -268,7 +268,7 @@ class History(SeededShell):
         self.run("table release team/live --previous")
         self.possible = [(published, None) for published, _ in self.possible]
 
-    def erase_all(self, keys: list[int], run: Optional[Callable[[str], Any]] = None) -> None:
+    def erase_all(self, keys: list[int], run: Callable[[str], Any] | None = None) -> None:
         tables = "team/users team/live team/ranker:users"
         (run or self.run)(f"table erase {tables} --keys {self.joined(keys)}")
         self.note_erasure(keys)

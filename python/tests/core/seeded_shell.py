@@ -7,7 +7,8 @@ import json
 import random
 import signal
 import subprocess
-from typing import Any, Callable, Optional
+from collections.abc import Callable
+from typing import Any
 
 from nodes import Nodes
 from programs import until
@@ -30,14 +31,14 @@ class SeededShell:
             text=True,
         )
 
-    def end(self, job: subprocess.Popen[str], succeeds: Optional[bool] = True) -> Any:
+    def end(self, job: subprocess.Popen[str], succeeds: bool | None = True) -> Any:
         """The report of a command, or `None` if it has failed."""
         out, err = job.communicate(timeout=120)
         self.last_error = err
         assert succeeds in (None, job.returncode == 0), f"it ended with {job.returncode}: {err}"
         return json.loads(out) if job.returncode == 0 else None
 
-    def run(self, line: str, succeeds: Optional[bool] = True) -> Any:
+    def run(self, line: str, succeeds: bool | None = True) -> Any:
         return self.end(self.start(line), succeeds)
 
     def planned(self, line: str, part: Callable[[Any], Any]) -> Any:

@@ -16,7 +16,7 @@ import json
 import pathlib
 import types
 from collections.abc import Sequence
-from typing import Any, Union
+from typing import Any
 
 RECORD = pathlib.Path(__file__).with_name("surface.json")
 TORCH_RECORD = RECORD.parents[1] / "torch/surface.json"
@@ -28,7 +28,7 @@ MODULES = ("mneme", "mneme.engram", "mneme.errors")
 PROTOCOLS = ("__enter__", "__exit__", "__await__", "__reduce__")
 
 #: Of a callable its parameters, as a signature lists them; of anything else a word for it.
-Shape = Union[str, list[str]]
+Shape = str | list[str]
 
 
 def surface(modules: Sequence[str] = MODULES) -> dict[str, Shape]:

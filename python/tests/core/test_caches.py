@@ -10,8 +10,8 @@ import pickle
 import random
 import select
 import subprocess
-from collections.abc import Iterator
-from typing import Any, Callable
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import mneme
 import numpy as np

@@ -6,7 +6,8 @@ import decimal
 import os
 import pathlib
 import random
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 import mneme
 import numpy as np

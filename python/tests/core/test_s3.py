@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Optional
+from typing import Any
 
 import mneme
 import numpy as np
@@ -35,7 +35,7 @@ class Server:
     """An S3 server with the bucket `bucket`. `fault` may answer a request in its place."""
 
     def __init__(self) -> None:
-        self.fault: Callable[[Request], Optional[Response]] = lambda _: None
+        self.fault: Callable[[Request], Response | None] = lambda _: None
         self.app = create_backend_app("s3")
         self.http = make_server("127.0.0.1", 0, self.answer, threaded=True)
         self.direct = self.app.test_client()
@@ -99,7 +99,7 @@ def filled(cluster: mneme.Embedded, name: str, mib: int) -> mneme.Table:
 def test_snapshots_outlast_failing_requests(s3: tuple[Server, mneme.Embedded], name: str):
     (server, cluster), attempts, completed, ranges = s3, {}, set(), []
 
-    def fault(request: Request) -> Optional[Response]:
+    def fault(request: Request) -> Response | None:
         """Refuses each change at first, and then carries it out and loses the answer."""
         ranges.extend(request.headers.getlist("Range"))
         attempt = next(attempts.setdefault((request.method, request.url), itertools.count()))
@@ -154,7 +154,7 @@ def test_a_snapshot_is_taken_again(s3: tuple[Server, mneme.Embedded], name: str)
     (server, cluster), is_away, is_back, parts = s3, threading.Event(), threading.Event(), []
     table, snapshots = filled(cluster, name, 36), cluster.snapshots("cloud")
 
-    def fault(request: Request) -> Optional[Response]:
+    def fault(request: Request) -> Response | None:
         """Is away from the first file on, and then forgets the first upload."""
         if request.path.endswith(".rows") and not is_back.is_set():
             is_away.set()
@@ -180,7 +180,7 @@ def test_a_snapshot_is_complete_although_the_answer_to_its_commit_is_lost(
 ):
     (server, cluster), has_ended = s3, threading.Event()
 
-    def fault(request: Request) -> Optional[Response]:
+    def fault(request: Request) -> Response | None:
         if request.method != "PUT" or not request.path.endswith(".snapshot"):
             return None
         answer = server.serve(request)
@@ -196,7 +196,7 @@ def test_a_snapshot_is_complete_although_the_answer_to_its_commit_is_lost(
 def test_a_late_upload_leaves_no_file(s3: tuple[Server, mneme.Embedded], name: str):
     (server, cluster), has_begun, has_ended, is_removed = s3, *(threading.Event() for _ in range(3))
 
-    def fault(request: Request) -> Optional[Response]:
+    def fault(request: Request) -> Response | None:
         if request.method == "PUT" and request.path.endswith(".index"):
             has_begun.set()
             has_ended.wait(SOON_S)
@@ -222,7 +222,7 @@ def test_a_failed_export_replaces_no_file(s3, name: str, tmp_path, monkeypatch):
     left.mkdir()
     os.utime(left, (0, 0))
 
-    def fault(request: Request) -> Optional[Response]:
+    def fault(request: Request) -> Response | None:
         modes.extend(folder.stat().st_mode & 0o777 for folder in tmp_path.iterdir())
         return refusal(403) if request.args.get("partNumber") == "2" else None
 
@@ -355,7 +355,7 @@ def test_a_download_goes_on_while_bytes_arrive(s3, name: str, monkeypatch):
             time.sleep(0.1)  # the speed of the link
             yield body[at : at + piece]
 
-    def fault(request: Request) -> Optional[Response]:
+    def fault(request: Request) -> Response | None:
         if request.method != "GET" or not request.path.endswith("slow.npz"):
             return None
         answer = server.serve(request)

@@ -11,7 +11,7 @@ import numpy.typing as npt
 import torch
 
 if TYPE_CHECKING:
-    from typing_extensions import assert_type
+    from typing import assert_type
 
 Array = npt.NDArray[Any]
 Both = tuple[Array, npt.NDArray[np.uint8]]

@@ -25,7 +25,7 @@ with warnings.catch_warnings():
     from feast import types
     from mneme.feast import MnemeOnlineStore
 
-NOW = datetime.datetime.now(datetime.timezone.utc).replace(microsecond=0)
+NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
 HOUR = datetime.timedelta(hours=1)
 FIELDS = {
     "trips": types.Int64,

@@ -8,7 +8,7 @@ from __future__ import annotations
 import importlib.util
 import json
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Optional
+from typing import TYPE_CHECKING, Any
 
 from mneme.adapters import log
 
@@ -46,7 +46,7 @@ def register() -> None:
         HookRegistry.register(f"sglang.srt.{target}", hook, HookType.AROUND)
 
 
-def _options(config: Optional[str]) -> Optional[dict[str, Any]]:
+def _options(config: str | None) -> dict[str, Any] | None:
     """The other options of a `--hi-engram-config` whose back end is mneme."""
     try:
         options = json.loads(config or "{}")
@@ -55,14 +55,14 @@ def _options(config: Optional[str]) -> Optional[dict[str, Any]]:
     return options if isinstance(options, dict) and options.pop("backend", 0) == "mneme" else None
 
 
-def _selected() -> Optional[dict[str, Any]]:
+def _selected() -> dict[str, Any] | None:
     """The options, if this server reads its Engram rows from mneme."""
     from sglang.srt.runtime_context import get_memory
 
     return _options(get_memory().hi_engram_config) if get_memory().enable_hi_engram else None
 
 
-def _create_storage(original: Callable[..., Any], config: Optional[str] = None) -> Any:
+def _create_storage(original: Callable[..., Any], config: str | None = None) -> Any:
     if (options := _options(config)) is None:
         return original(config)
     from mneme.sglang.engram import from_options

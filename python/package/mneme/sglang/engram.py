@@ -9,7 +9,7 @@ import time
 import warnings
 import weakref
 from collections.abc import Iterator, Mapping
-from typing import Any, Optional
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -72,11 +72,11 @@ class EngramStorage(HiCacheEngramStorage):
         *,
         load_rows: bool = True,
         verify: bool = False,
-        first_row: Optional[int] = None,
+        first_row: int | None = None,
         replicas: int = 1,
-        config: Optional[str] = None,
-        client: Optional[Mapping[str, Any]] = None,
-        deadline: Optional[float] = None,
+        config: str | None = None,
+        client: Mapping[str, Any] | None = None,
+        deadline: float | None = None,
     ) -> None:
         if first_row is not None and first_row < 0:
             raise InvalidError(f"first_row: {first_row} is negative")
@@ -95,8 +95,8 @@ class EngramStorage(HiCacheEngramStorage):
         self._embedding: Any = embedding and weakref.proxy(embedding)
         self._client = connect(config, **(client or {}))
         #: The table, its row for id 0, and the number of ids.
-        self._rows: Optional[tuple[Table, int, int]] = None
-        self._switches: Optional[int] = None
+        self._rows: tuple[Table, int, int] | None = None
+        self._switches: int | None = None
         self._imported = None if load_rows else qwen4.ModelTable(self._client.table(table))
         if self._imported is not None:
             if module is None or embedding is None:
@@ -186,13 +186,13 @@ class EngramStorage(HiCacheEngramStorage):
         self._rows = (table, first, len(table) - first if count is None else count)
         return self._rows
 
-    def _describe(self, name: str) -> Optional[dict[str, Any]]:
+    def _describe(self, name: str) -> dict[str, Any] | None:
         try:
             return self._client.describe(name)
         except NoTableError:
             return None
 
-    def _place(self) -> tuple[str, int, Optional[int], bool]:
+    def _place(self) -> tuple[str, int, int | None, bool]:
         """The table, the row of id 0, the number of ids if it ends before the table does, and
         whether the table has other rows than this storage's."""
         if self._first_row is not None:

@@ -8,7 +8,7 @@ import os
 import re
 import sys
 from collections.abc import Sequence
-from typing import Any, Optional
+from typing import Any
 
 import numpy as np
 import torch
@@ -63,7 +63,7 @@ class HiCache(HiCacheStorage):
         }
         self._config = config
         self._options = {name: extra[name] for name in _OPTIONS if name in extra}
-        self._opened: Optional[Store] = None
+        self._opened: Store | None = None
         self._pools: dict[str, Any] = {}
         self._prefixes: dict[str, str] = {}
 

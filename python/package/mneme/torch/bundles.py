@@ -12,13 +12,12 @@ import re
 import threading
 import time
 import weakref
-from collections.abc import Iterator, Mapping
-from typing import Any, Callable, Generic, Literal, Optional, TypedDict, TypeVar, Union
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack
 
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
-from typing_extensions import NamedTuple, Unpack  # which torch needs too
 
 from mneme import bundles
 from mneme.bundles import BundleVersion, Follower, Names
@@ -58,15 +57,15 @@ M = TypeVar("M", bound=nn.Module)
 class _TableOptions(TypedDict, total=False):
     """The options of `Client.publish_all`."""
 
-    through: Optional[str]
-    cast: Optional[object]
-    quantize: Optional[Literal["int8", "int4"]]
-    tier: Optional[Literal["auto", "dram", "cxl", "disk"]]
-    nodes: Optional[int]
+    through: str | None
+    cast: object | None
+    quantize: Literal["int8", "int4"] | None
+    tier: Literal["auto", "dram", "cxl", "disk"] | None
+    nodes: int | None
     replace_previous: bool
     min_rows: int
-    shards: Optional[int]
-    deadline: Optional[float]
+    shards: int | None
+    deadline: float | None
 
 
 def publish_bundle(
@@ -74,14 +73,14 @@ def publish_bundle(
     name: str,
     *,
     note: str = "",
-    label: Optional[str] = None,
+    label: str | None = None,
     reuse: Names = (),
-    number: Optional[int] = None,
+    number: int | None = None,
     replace_open: bool = False,
     replace_open_after: bundles.Seconds = None,
     without: Names = (),
     force: bool = False,
-    weights: Optional[Tensors] = None,
+    weights: Tensors | None = None,
     weights_limit: int = 2 << 30,
     **options: Unpack[_TableOptions],
 ) -> int:
@@ -170,7 +169,7 @@ def _buffers(model: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
                 yield f"{_MORE}{plain_name(model, path)}.{own}", module, own
 
 
-def _rows_of_weights(model: nn.Module, given: Optional[Tensors], limit: int, force: bool) -> Any:
+def _rows_of_weights(model: nn.Module, given: Tensors | None, limit: int, force: bool) -> Any:
     state = modules.dense_state_dict(model) if given is None else given
     state = {plain_name(model, name): own for name, own in state.items()}
     parameters = {
@@ -213,10 +212,10 @@ class Served(Generic[M]):
     ) -> None:
         self._name, self._load = bundle._name, load
         #: Both are `None` once it is closed.
-        self._bundle: Optional[bundles.Bundle] = bundle
-        self._current: Optional[ModelVersion[M]] = None
+        self._bundle: bundles.Bundle | None = bundle
+        self._current: ModelVersion[M] | None = None
         #: The version that could not be loaded, why, the time of the next try, and the wait for it.
-        self._failed: Optional[tuple[int, str, float, float]] = None
+        self._failed: tuple[int, str, float, float] | None = None
         version = bundle.current()
         try:
             self._current = ModelVersion(load(version), version)
@@ -271,7 +270,7 @@ class Served(Generic[M]):
         return current
 
     @property
-    def fault(self) -> Optional[str]:
+    def fault(self) -> str | None:
         """Why it keeps its model although the label has moved or was removed, or `None`."""
         failed, bundle = self._failed, self._bundle
         if bundle is None:
@@ -305,7 +304,7 @@ class Served(Generic[M]):
             _log.warning("%s stays with version %d: %s", self._name, old.number, why)
 
 
-def _earlier(bundle: bundles.Bundle, live: BundleVersion) -> Optional[BundleVersion]:
+def _earlier(bundle: bundles.Bundle, live: BundleVersion) -> BundleVersion | None:
     """The version that was live before. After a rollback, `previous` is the withdrawn one."""
     name, _, label = bundle._name.partition("@")
     if label in ("", "live"):
@@ -332,9 +331,9 @@ def serve(
     client: Client,
     name: str,
     *,
-    device: Union[torch.device, str] = "cpu",
-    weights: Union[Tensors, Callable[[BundleVersion], Tensors], None] = None,
-    prepare: Optional[Callable[[M], object]] = None,
+    device: torch.device | str = "cpu",
+    weights: Tensors | Callable[[BundleVersion], Tensors] | None = None,
+    prepare: Callable[[M], object] | None = None,
     limit: int = 256 << 20,
     fallback: bool = False,
     wait: float = 0,
@@ -470,7 +469,7 @@ def _claim(model: nn.Module) -> None:
     _loaded.update(stateful.values())
 
 
-def _checked(about: str, wanted: Tensors, given: Optional[Tensors], digest: str) -> dict[str, Any]:
+def _checked(about: str, wanted: Tensors, given: Tensors | None, digest: str) -> dict[str, Any]:
     """The weights that the program has given, without the rows of tables."""
     if given is None and wanted:
         raise InvalidError(

@@ -15,8 +15,8 @@ import pathlib
 import pickle
 import warnings
 import zipfile
-from collections.abc import Mapping, Sequence, Set
-from typing import Any, Callable, Optional, Union
+from collections.abc import Callable, Mapping, Sequence, Set
+from typing import Any
 
 import torch
 
@@ -52,10 +52,10 @@ _log = logging.getLogger("mneme")
 
 def save(
     model: torch.nn.Module,
-    folder: Union[str, os.PathLike[str]],
-    state: Optional[Mapping[str, Any]] = None,
+    folder: str | os.PathLike[str],
+    state: Mapping[str, Any] | None = None,
     *,
-    repository: Optional[str] = None,
+    repository: str | None = None,
     process_group: Any = None,
 ) -> None:
     """Writes a model's parameters, and a snapshot of its mutable tables at one step.
@@ -102,9 +102,9 @@ def _save(
     model: torch.nn.Module,
     folder: pathlib.Path,
     state: Mapping[str, Any],
-    dense: Callable[[torch.nn.Module], Optional[dict[str, Any]]],
-    repository: Optional[str],
-    ranks: Optional[Ranks],
+    dense: Callable[[torch.nn.Module], dict[str, Any] | None],
+    repository: str | None,
+    ranks: Ranks | None,
 ) -> None:
     files.local_path("folder", folder)
     pushers = places.pushers(model)
@@ -165,7 +165,7 @@ def _gathered_tables(model: torch.nn.Module, state: Mapping[str, Any], ranks: Ra
 
 
 def _write(
-    model: torch.nn.Module, folder: pathlib.Path, saved: dict[str, Any], repository: Optional[str]
+    model: torch.nn.Module, folder: pathlib.Path, saved: dict[str, Any], repository: str | None
 ) -> None:
     client = _client(model)
     earlier = _read(folder) if (folder / MANIFEST).exists() else None
@@ -257,7 +257,7 @@ def _check_loadable(name: str, value: Any) -> None:
         ) from error
 
 
-def _delete(client: Optional[Client], place: Any, snapshot: Optional[str]) -> None:
+def _delete(client: Client | None, place: Any, snapshot: str | None) -> None:
     """Deletes a snapshot that no checkpoint names."""
     try:
         if client is not None and snapshot is not None:
@@ -268,8 +268,8 @@ def _delete(client: Optional[Client], place: Any, snapshot: Optional[str]) -> No
 
 def load(
     model: torch.nn.Module,
-    folder: Union[str, os.PathLike[str]],
-    state: Optional[Mapping[str, Any]] = None,
+    folder: str | os.PathLike[str],
+    state: Mapping[str, Any] | None = None,
     *,
     tables: bool = True,
     parameters: bool = True,
@@ -391,7 +391,7 @@ def _all_entries(saved: Any) -> list[places.Entry]:
 
 
 def _find(
-    model: torch.nn.Module, folder: pathlib.Path, saved: Any, ranks: Optional[Ranks], strict: bool
+    model: torch.nn.Module, folder: pathlib.Path, saved: Any, ranks: Ranks | None, strict: bool
 ) -> dict[str, places.Entry]:
     """The checkpoint's entry for each place of a mutable table in the model."""
     sources, sealed = places.sources(model), places.sources(model, sealed=True)
@@ -442,7 +442,7 @@ def _load_process(
     folder: pathlib.Path,
     saved: Any,
     state: Mapping[str, Any],
-    ranks: Optional[Ranks],
+    ranks: Ranks | None,
     strict: bool,
     tables: bool,
     parameters: bool,
@@ -560,7 +560,7 @@ def _state_of(own: Any) -> Any:
     return own.state_dict() if hasattr(own, "state_dict") else own
 
 
-def _client(model: torch.nn.Module) -> Optional[Client]:
+def _client(model: torch.nn.Module) -> Client | None:
     """A client of the mutable tables' cluster. `None` if there is no such table."""
     for own in places.sources(model).values():
         own.table._checked_name()  # snapshots go by name

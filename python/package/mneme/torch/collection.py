@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, Optional, Union
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -24,9 +24,9 @@ class Jagged(NamedTuple):
 
     values: Any
     lengths: Any
-    weights: Optional[torch.Tensor]
+    weights: torch.Tensor | None
     #: The number of bags of each key, if they differ.
-    bags: Optional[list[int]]
+    bags: list[int] | None
 
 
 class EmbeddingBagCollection(TableModule):
@@ -45,13 +45,13 @@ class EmbeddingBagCollection(TableModule):
         self,
         tables: Mapping[str, Table],
         *,
-        mode: Union[str, Mapping[str, str]] = "sum",
-        padding_idx: Union[int, str, None] = None,
+        mode: str | Mapping[str, str] = "sum",
+        padding_idx: int | str | None = None,
         joined: bool = False,
         pool_at_nodes: bool = False,
         freeze: bool = False,
-        device: Union[torch.device, str, None] = None,
-        dtype: Optional[torch.dtype] = None,
+        device: torch.device | str | None = None,
+        dtype: torch.dtype | None = None,
         **retention: Any,
     ) -> None:
         modes = mode if isinstance(mode, Mapping) else dict.fromkeys(tables, mode)
@@ -88,7 +88,7 @@ class EmbeddingBagCollection(TableModule):
         arguments = self._traced_arguments(features) if self._takes_operator() else None
         return self._forward(features) if arguments is None else self._by_operator(arguments)
 
-    def _traced_arguments(self, features: Any) -> Optional[dict[str, tuple[Any, ...]]]:
+    def _traced_arguments(self, features: Any) -> dict[str, tuple[Any, ...]] | None:
         """Each feature's ids, offsets and weights. `None` if the operator cannot take them."""
         keys = self._keys(features)
         if isinstance(features, Mapping):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import collections
 import logging
-from collections.abc import Iterable
-from typing import Any, Callable, Optional
+from collections.abc import Callable, Iterable
+from typing import Any
 
 import torch
 
@@ -72,7 +72,7 @@ class CombinedOptimizer(torch.optim.Optimizer):
     def _parameters(self) -> Iterable[torch.Tensor]:
         return (own for group in self.dense.param_groups for own in group["params"])
 
-    def step(self, closure: Optional[Callable[[], Any]] = None) -> Any:
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Calls `closure` once and returns its result, after a step of both.
 
         The tables come first. So if they raise, `dense` has not stepped, and another call finishes
@@ -110,7 +110,7 @@ class CombinedOptimizer(torch.optim.Optimizer):
         self.sparse.load_state_dict(state_dict["sparse"])
 
 
-def sparse_of(optimizer: Any) -> Optional[Optimizer]:
+def sparse_of(optimizer: Any) -> Optimizer | None:
     """The optimizer of tables in an optimizer, which a trainer may have wrapped."""
     while hasattr(optimizer, "optimizer"):
         optimizer = optimizer.optimizer
@@ -118,7 +118,7 @@ def sparse_of(optimizer: Any) -> Optional[Optimizer]:
     return optimizer if isinstance(optimizer, Optimizer) else None
 
 
-def difference(trained: Iterable[TableModule], dense: torch.optim.Optimizer) -> Optional[str]:
+def difference(trained: Iterable[TableModule], dense: torch.optim.Optimizer) -> str | None:
     """Says how a table's rule differs from that of `dense`, whose rate it has.
 
     The rate of one rule does not suit another: Adagrad learns little with that of AdamW.

@@ -15,8 +15,8 @@ import functools
 import inspect
 import threading
 import weakref
-from collections.abc import Container, Iterable
-from typing import Any, Callable, Optional
+from collections.abc import Callable, Container, Iterable
+from typing import Any
 
 import numpy as np
 import torch
@@ -57,7 +57,7 @@ _LATER = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATO
 #: What replaces these `forward` methods of torch in a served model.
 SHORTCUTS: dict[Any, Callable[..., Any]] = {}
 
-_current: contextvars.ContextVar[Optional[Request]] = contextvars.ContextVar("mneme", default=None)
+_current: contextvars.ContextVar[Request | None] = contextvars.ContextVar("mneme", default=None)
 
 
 class _History:
@@ -132,8 +132,8 @@ class Request:
         #: Each is called when the request has ended.
         self.at_end: set[Callable[[], None]] = set()
         #: The error of a pull for TorchScript or a compiler.
-        self.error: Optional[BaseException] = None
-        self._last: Optional[_History] = None
+        self.error: BaseException | None = None
+        self._last: _History | None = None
         self._waiting: list[_Lookup] = []
         self._tensors: list[Deferred] = []
         self.lock = threading.RLock()
@@ -146,7 +146,7 @@ class Request:
         like: Any,
         at_nodes: bool,
         shape: Any = None,
-    ) -> Optional[torch.Tensor]:
+    ) -> torch.Tensor | None:
         """The output of a feature, with the device and dtype of `like`, or `None` if it needs a
         derivative."""
         name, _, mode, ids, bags, offsets, weights = feature
@@ -194,7 +194,7 @@ class Request:
         self._tensors.append(made := Deferred(rows, lookup))
         return made
 
-    def pull(self, wanted: Optional[_Lookup] = None) -> None:
+    def pull(self, wanted: _Lookup | None = None) -> None:
         """Pulls the rows that wait. If that fails, `wanted` no longer does, and is pulled alone if
         it is used again. So a model that catches its error gets the other rows."""
         with self.lock:
@@ -209,7 +209,7 @@ class Request:
             elif wanted is not None and not wanted.is_pulled:
                 _pull([wanted])
 
-    def settle(self, wanted: Optional[Deferred] = None) -> None:
+    def settle(self, wanted: Deferred | None = None) -> None:
         """Pulls, and makes the tensors plain that have their rows then."""
         with self.lock:
             if wanted is not None and type(wanted) is not Deferred:
@@ -372,7 +372,7 @@ def settle(arguments: Any) -> bool:
     return are_plain
 
 
-def current() -> Optional[Request]:
+def current() -> Request | None:
     """The request that the caller is in, if any."""
     request = _current.get()
     return request if request is not None and request.is_open else None
@@ -395,14 +395,14 @@ def _as_request(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _begin() -> Optional[Request]:
+def _begin() -> Request | None:
     if current() is not None:
         return None
     _current.set(request := Request())
     return request
 
 
-def _end(request: Request, error: Optional[BaseException]) -> None:
+def _end(request: Request, error: BaseException | None) -> None:
     _current.set(None)
     if isinstance(error, RuntimeError) and request._tensors and "data pointer" in str(error):
         line = "the result of a lookup has no memory until torch uses it: call its contiguous()"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Optional, Union
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -26,8 +26,8 @@ class _Step:
     """The rows of all layers for one step's tokens. Each layer takes them once."""
 
     tokens: Array
-    last: Optional[int]
-    rows: Union[engram.Ticket, Array]
+    last: int | None
+    rows: engram.Ticket | Array
     left: set[int]
 
 
@@ -54,18 +54,18 @@ class Engram(torch.nn.Module):
     def __init__(
         self,
         table: Table,
-        layer: Optional[int] = None,
+        layer: int | None = None,
         *,
-        vocabulary: Optional[npt.ArrayLike] = None,
+        vocabulary: npt.ArrayLike | None = None,
         compressed: bool = False,
         dtype: torch.dtype = torch.float32,
-        eos: Optional[int] = None,
-        deadline: Optional[float] = None,
-        freeze: Optional[bool] = None,
+        eos: int | None = None,
+        deadline: float | None = None,
+        freeze: bool | None = None,
     ) -> None:
         super().__init__()
         self._engram = engram.Engram(table, vocabulary, compressed)
-        self._step: Optional[_Step] = None
+        self._step: _Step | None = None
         planes = arrays.pulled_planes(table.describe())
         self._widths = {plane["name"]: plane["width"] for plane in planes}
         self._is_fp4 = qwen4.is_nvfp4(planes) or _is_mxfp4(planes)
@@ -121,7 +121,7 @@ class Engram(torch.nn.Module):
         """The table and its layers."""
         return f"'{self._engram.table.name}', layers={self.layers}"
 
-    def prefetch(self, tokens: torch.Tensor, last: Optional[int] = None) -> None:
+    def prefetch(self, tokens: torch.Tensor, last: int | None = None) -> None:
         """Begins to fetch the rows of a step's layers, and returns at once.
 
         Each layer's next call with the same tokens and `last` takes its rows from here. Any other
@@ -139,7 +139,7 @@ class Engram(torch.nn.Module):
         self._step = _Step(ids, last, ticket, set(self._chosen(self.layer)))
 
     def forward(
-        self, tokens: torch.Tensor, layer: Optional[int] = None, last: Optional[int] = None
+        self, tokens: torch.Tensor, layer: int | None = None, last: int | None = None
     ) -> torch.Tensor:
         """The rows of `layer`, or of the module's. Without either, a table's several layers are the
         first axis. With `last`, only each text's last tokens have rows."""
@@ -157,11 +157,11 @@ class Engram(torch.nn.Module):
         layers = [len(self.layers)] if len(self._chosen(layer)) > 1 else []
         return values.reshape(*layers, *ids.shape[:-1], length, *values.shape[-2:])
 
-    def _row_ids(self, ids: Array, layer: Optional[int], last: Optional[int]) -> list[Array]:
+    def _row_ids(self, ids: Array, layer: int | None, last: int | None) -> list[Array]:
         texts, wanted = self._texts(ids, last)
         return [self._engram.row_ids(texts, own, wanted) for own in self._chosen(layer)]
 
-    def _read(self, ids: Array, layer: Optional[int], last: Optional[int]) -> Array:
+    def _read(self, ids: Array, layer: int | None, last: int | None) -> Array:
         self._wait_for_step()
         rows = self._prefetched(ids, layer, last)
         if rows is not None:
@@ -169,15 +169,15 @@ class Engram(torch.nn.Module):
         texts, wanted = self._texts(ids, last)
         return self._engram.lookup(texts, None, layer, wanted, self.deadline)
 
-    def _chosen(self, layer: Optional[int]) -> list[int]:
+    def _chosen(self, layer: int | None) -> list[int]:
         return self.layers if layer is None else [layer]
 
-    def _position(self, layer: Optional[int]) -> int:
+    def _position(self, layer: int | None) -> int:
         if layer is not None and layer not in self.layers:
             raise arrays.invalid(f"layer {layer} has no rows: the table has {self.layers}")
         return 0 if layer is None else self.layers.index(layer)
 
-    def _prefetched(self, ids: Array, layer: Optional[int], last: Optional[int]) -> Optional[Array]:
+    def _prefetched(self, ids: Array, layer: int | None, last: int | None) -> Array | None:
         step, chosen = self._step, set(self._chosen(layer))
         if step is None or step.last != last or not chosen <= step.left:
             return None
@@ -191,7 +191,7 @@ class Engram(torch.nn.Module):
         has_axis = len(self._chosen(self.layer)) > 1 and layer is not None
         return step.rows[self._position(layer)] if has_axis else step.rows
 
-    def _texts(self, ids: Array, last: Optional[int]) -> tuple[Array, Optional[int]]:
+    def _texts(self, ids: Array, last: int | None) -> tuple[Array, int | None]:
         """The texts to look up. With `eos` each token is the end of a short text of its own."""
         if self.eos is None or ids.ndim > 2 or not ids.size:
             return ids, last

@@ -12,8 +12,8 @@ import contextlib
 import math
 import secrets
 import time
-from collections.abc import Iterable, Iterator
-from typing import Any, Callable, Optional
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
 
 import torch
 
@@ -102,7 +102,7 @@ def when_created(client: Client, name: str) -> Table:
     raise NoTableError(f"rank 0 has not created table '{name}': give all ranks the same prefix")
 
 
-def fill(weight: torch.Tensor, padding_idx: Optional[int], table: Table) -> Iterator[int]:
+def fill(weight: torch.Tensor, padding_idx: int | None, table: Table) -> Iterator[int]:
     """Gives a new table a weight. For one on the meta device it has drawn its rows itself."""
     if not weight.is_meta:
         yield from assign(table, weight)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Optional, Union
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -28,7 +28,7 @@ class SparseRows:
     def __init__(
         self,
         keys: Keys,
-        rows: Union[torch.Tensor, npt.NDArray[Any], _mneme.BagGradients],
+        rows: torch.Tensor | npt.NDArray[Any] | _mneme.BagGradients,
         is_finite: bool = False,
     ) -> None:
         """Other forms come with `is_finite`. A tensor is tested each time, since it may change."""
@@ -58,7 +58,7 @@ class SparseRows:
         return bool(self.values.sum().isfinite() or self.values.isfinite().all())
 
 
-def summed(parts: Sequence[SparseRows]) -> Optional[SparseRows]:
+def summed(parts: Sequence[SparseRows]) -> SparseRows | None:
     """The sum for each key, added in the order of the parts. `None` if there is no part."""
     if len(parts) <= 1:
         return parts[0] if parts else None
@@ -80,19 +80,19 @@ class Gradient:
         #: The results of backward passes that are not part of `total` yet.
         self.parts: list[SparseRows] = []
         #: The sum. Among synchronous ranks it is the average, of the keys that this rank pushes.
-        self.total: Optional[SparseRows] = None
+        self.total: SparseRows | None = None
         #: The backward passes since the last step. `clear` keeps the count.
         self.passes = 0
         #: Whether the next part begins a backward pass. A pass has a part for each lookup.
         self.begins_pass = True
         self.has_warned = False
 
-    def take_parts(self) -> Optional[SparseRows]:
+    def take_parts(self) -> SparseRows | None:
         """Removes the new parts and returns their sum."""
         parts, self.parts = self.parts, []
         return summed(parts)
 
-    def add(self, rows: Optional[SparseRows]) -> None:
+    def add(self, rows: SparseRows | None) -> None:
         """Adds to `total`."""
         if rows is not None:
             self.total = rows if self.total is None else summed([self.total, rows])

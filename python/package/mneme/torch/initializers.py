@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from typing import Any, Callable, Optional
+from collections.abc import Callable
+from typing import Any
 
 import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
@@ -18,7 +19,7 @@ class _Recorder(TorchDispatchMode):
     def __init__(self, shape: torch.Size) -> None:
         super().__init__()
         self._shape = shape
-        self.init: Optional[str] = None
+        self.init: str | None = None
 
     def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if op._schema.is_mutable and getattr(args[0], "shape", None) == self._shape:
@@ -35,8 +36,8 @@ class _Recorder(TorchDispatchMode):
 
 
 def recorded(
-    module: torch.nn.Module, initialize: Optional[Callable[[Any], Any]]
-) -> tuple[Optional[str], int]:
+    module: torch.nn.Module, initialize: Callable[[Any], Any] | None
+) -> tuple[str | None, int]:
     """What `initialize`, or else `reset_parameters`, does to the module's weight.
 
     Returns the `init`, or `None` if a table cannot do that, and the number of changes in place.
@@ -57,7 +58,7 @@ def recorded(
 
 
 def of_module(
-    name: str, module: torch.nn.Module, initialize: Optional[Callable[[Any], Any]], call: str
+    name: str, module: torch.nn.Module, initialize: Callable[[Any], Any] | None, call: str
 ) -> str:
     """The distribution of the module's weight. With weights it counts only for new ids."""
     old = module.weight

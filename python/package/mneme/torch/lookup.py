@@ -10,7 +10,7 @@ import itertools
 import warnings
 import weakref
 from collections.abc import Container, Iterable, Sequence
-from typing import Any, NamedTuple, Optional, Union
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -47,8 +47,8 @@ class Use(NamedTuple):
     table: Table
     dim: int
     #: The ids that are padding, and their row. Without a row, that of the first is pulled.
-    padding: Optional[list[Union[int, str]]]
-    padding_row: Optional[Keys]
+    padding: list[int | str] | None
+    padding_row: Keys | None
     inserts: bool
     is_trained: bool
 
@@ -66,7 +66,7 @@ class Feature(NamedTuple):
     ids: Any
     bags: int
     #: The start of each bag, and perhaps the end of the last. Without it they are equally long.
-    offsets: Optional[Keys] = None
+    offsets: Keys | None = None
     weights: Any = None
 
 
@@ -109,7 +109,7 @@ class Source:
 
     #: A negative `padding_idx` that `from_pretrained` has counted from the end of a hashed table's
     #: rows. It is an id of such a table too, and that id is padding as well.
-    negative_padding: Optional[int] = None
+    negative_padding: int | None = None
     #: Whether padding reads as its row in the table, because another module trains that row.
     pulls_padding = False
     #: Whether its module has looked up a row.
@@ -117,7 +117,7 @@ class Source:
     #: The table's last reset that this job knows of: see `fence`.
     reset = 0
 
-    def __init__(self, table: Table, padding_idx: Union[int, str, None]) -> None:
+    def __init__(self, table: Table, padding_idx: int | str | None) -> None:
         described = checked_table(table)._shape()
         self.table = table
         self.reset = table._resets()[0]
@@ -126,7 +126,7 @@ class Source:
         self.dim: int = described["dim"]
         self.has_strings: bool = described["key_type"] == "string"
         #: The number of rows of a dense table.
-        self.rows: Optional[int] = described["rows"] if described["kind"] == "dense" else None
+        self.rows: int | None = described["rows"] if described["kind"] == "dense" else None
         self.is_sealed: bool = described["state"] == "sealed"
         #: The table's optimizer, and its options, which are empty if there is none.
         self.rule: str = described["optimizer"]["name"]
@@ -134,7 +134,7 @@ class Source:
         self.padding = self._padding(padding_idx, described["padding_key"])
         self.padding_row = torch.zeros(self.dim, dtype=torch.float32, device="cpu")
         #: Where gradients go. An optimizer sets it.
-        self.gradient: Optional[Gradient] = None
+        self.gradient: Gradient | None = None
         #: The steps that the table has taken, for optimizers with `step=caller`.
         self.steps = 0
         self._register()
@@ -149,7 +149,7 @@ class Source:
         self.handle = str(next(_handles))
         by_handle[self.handle] = self
 
-    def _padding(self, given: Union[int, str, None], own: Optional[str]) -> Union[int, str, None]:
+    def _padding(self, given: int | str | None, own: str | None) -> int | str | None:
         if given is None and own is None:
             return None
         if self.has_strings:
@@ -264,7 +264,7 @@ class Puller:
         """Drops the batches that were pulled ahead of time."""
         self._prefetched.clear()
 
-    def _take(self, keys: list[Keys], is_training: bool) -> Optional[list[Keys]]:
+    def _take(self, keys: list[Keys], is_training: bool) -> list[Keys] | None:
         """The prefetched rows of these keys, if any. Batches before them are dropped."""
         for early in self._prefetched:
             if early.is_training == is_training and all(map(np.array_equal, early.keys, keys)):
@@ -340,7 +340,7 @@ def _starts(feature: Feature) -> Keys:
     return feature.offsets[: feature.bags].copy()
 
 
-def _is_batched(gradient: Optional[torch.Tensor]) -> bool:
+def _is_batched(gradient: torch.Tensor | None) -> bool:
     """Whether a gradient comes from `is_grads_batched` or `vmap`, and so has no memory to read."""
     kinds = _functorch.is_legacy_batchedtensor, _functorch.is_batchedtensor
     return gradient is not None and any(is_kind(gradient) for is_kind in kinds)
@@ -354,7 +354,7 @@ def _groups(
     A node costs time, so they share one. But those with learned weights have one for each table:
     a backward pass runs and frees all that precedes a node, whichever output it came from.
     """
-    groups: dict[Optional[int], list[int]] = {}
+    groups: dict[int | None, list[int]] = {}
     for at, feature in enumerate(features):
         if (has_weights := at in learned) or uses[feature.source].is_trained:
             groups.setdefault(feature.source if has_weights else None, []).append(at)
@@ -383,7 +383,7 @@ class _Lookup:
         self.starts = starts
         #: The outputs that have had a pass without `retain_graph`. Each output may have one.
         self.spent: set[int] = set()
-        self.sums: list[Optional[tuple[Keys, Any, bool]]] = []
+        self.sums: list[tuple[Keys, Any, bool] | None] = []
 
     def record(self, outputs: list[torch.Tensor], is_trained: bool, weights: list[Any]) -> None:
         """Makes its outputs a node of the graph. Either all have `weights` or none."""
@@ -394,7 +394,7 @@ class _Lookup:
         for at, output in zip(self.group, _Pool.apply(self, outputs, anchor, *weights)):
             outputs[at] = output
 
-    def spend(self, gradients: Sequence[Optional[torch.Tensor]]) -> None:
+    def spend(self, gradients: Sequence[torch.Tensor | None]) -> None:
         """Refuses a second pass through an output, unless the first has retained the graph."""
         given = [at for at, own in zip(self.group, gradients) if own is not None]
         if not self.spent.isdisjoint(given):
@@ -405,13 +405,13 @@ class _Lookup:
         if not torch._C._autograd._get_current_graph_task_keep_graph():
             self.spent.update(given)
 
-    def backward(self, gradients: Sequence[Optional[torch.Tensor]]) -> list[Optional[Keys]]:
+    def backward(self, gradients: Sequence[torch.Tensor | None]) -> list[Keys | None]:
         """Sums the gradients of its outputs, and returns those of their weights."""
         given = {at: in_memory(own) for at, own in zip(self.group, gradients) if own is not None}
         self.sums, found = self.batch.backward([given.get(at) for at in range(self.count)])
         return [found[at] for at in self.group]
 
-    def of_batched(self, at: int, gradient: Optional[torch.Tensor]) -> Optional[torch.Tensor]:
+    def of_batched(self, at: int, gradient: torch.Tensor | None) -> torch.Tensor | None:
         """The gradient of an output's weights, by torch's operators, which can be batched."""
         if gradient is None:
             return None
@@ -442,7 +442,7 @@ class _Pool(torch.autograd.Function):
         return tuple([outputs[at] for at in lookup.group])
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Optional[torch.Tensor]) -> Any:
+    def backward(ctx: Any, *gradients: torch.Tensor | None) -> Any:
         ctx.lookup.spend(gradients)
         if ctx.weights and any(map(_is_batched, gradients)):
             return None, None, None, *map(ctx.lookup.of_batched, ctx.lookup.group, gradients)

@@ -7,8 +7,8 @@ import contextvars
 import functools
 import logging
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Callable, Optional, TypeVar, Union, cast
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar, cast
 
 import numpy as np
 import torch
@@ -84,8 +84,8 @@ class TableModule(torch.nn.Module):
         self,
         sources: Sequence[Source],
         freeze: bool,
-        device: Union[torch.device, str, None],
-        dtype: Optional[torch.dtype],
+        device: torch.device | str | None,
+        dtype: torch.dtype | None,
     ) -> None:
         super().__init__()
         self.sources = list(sources)
@@ -292,12 +292,12 @@ class _OneTable(TableModule):
         return self.sources[0].dim
 
     @property
-    def num_embeddings(self) -> Optional[int]:
+    def num_embeddings(self) -> int | None:
         """The rows of a dense table. `None` for a hashed one."""
         return self.sources[0].rows
 
     @property
-    def padding_idx(self) -> Union[int, str, None]:
+    def padding_idx(self) -> int | str | None:
         """The id that is neither pulled nor trained."""
         return self.sources[0].padding
 
@@ -401,10 +401,10 @@ class Embedding(_OneTable):
         self,
         table: Table,
         *,
-        padding_idx: Union[int, str, None] = None,
+        padding_idx: int | str | None = None,
         freeze: bool = False,
-        device: Union[torch.device, str, None] = None,
-        dtype: Optional[torch.dtype] = None,
+        device: torch.device | str | None = None,
+        dtype: torch.dtype | None = None,
         **retention: Any,
     ) -> None:
         source = set_retention(Source(table, padding_idx), retention)
@@ -455,10 +455,10 @@ class EmbeddingBag(_OneTable):
         mode: str = "mean",
         include_last_offset: bool = False,
         pool_at_nodes: bool = False,
-        padding_idx: Union[int, str, None] = None,
+        padding_idx: int | str | None = None,
         freeze: bool = False,
-        device: Union[torch.device, str, None] = None,
-        dtype: Optional[torch.dtype] = None,
+        device: torch.device | str | None = None,
+        dtype: torch.dtype | None = None,
         **retention: Any,
     ) -> None:
         source = set_retention(Source(table, padding_idx), retention)
@@ -469,8 +469,8 @@ class EmbeddingBag(_OneTable):
     def forward(
         self,
         input: Ids,
-        offsets: Optional[torch.Tensor] = None,
-        per_sample_weights: Optional[torch.Tensor] = None,
+        offsets: torch.Tensor | None = None,
+        per_sample_weights: torch.Tensor | None = None,
     ) -> torch.Tensor:
         """One row for each bag: a row of two-dimensional ids, or the ids from an offset on."""
         if not self._takes_operator(input):

@@ -7,8 +7,8 @@ import contextlib
 import functools
 import logging
 import warnings
-from collections.abc import Mapping
-from typing import Any, Callable, Optional, Union
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import torch
 from torch import nn
@@ -32,9 +32,9 @@ def offload(
     client: Client,
     prefix: str = "",
     *,
-    optimizer: Optional[str] = "adagrad",
-    options: Optional[Mapping[str, Union[float, str]]] = None,
-    filter: Optional[Callable[[str, nn.Module], bool]] = None,
+    optimizer: str | None = "adagrad",
+    options: Mapping[str, float | str] | None = None,
+    filter: Callable[[str, nn.Module], bool] | None = None,
     process_group: Any = None,
     **table_options: Any,
 ) -> dict[str, Table]:
@@ -128,7 +128,7 @@ def _view(tensor: torch.Tensor) -> object:
     return tensor.storage_offset(), tensor.shape, tensor.stride()
 
 
-def _obstacle(module: nn.Module) -> Optional[str]:
+def _obstacle(module: nn.Module) -> str | None:
     """Why a table would not compute what the module does."""
     if not any(getattr(module.forward, "__func__", None) is kind.forward for kind in _KINDS):
         return "it has its own forward"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import uuid
 from collections.abc import Sequence
-from typing import Any, Optional
+from typing import Any
 
 import torch
 
@@ -23,10 +23,10 @@ from mneme.torch.tensors import staging, to_host
 #: `torch.compile` does without, so that its cache is used again.
 _PROCESS = f"{uuid.uuid4().hex}:"
 
-_client: Optional[Client] = None
+_client: Client | None = None
 
 
-def use_client(client: Optional[Client]) -> None:
+def use_client(client: Client | None) -> None:
     """Sets the client through which loaded programs open their tables by name.
 
     These are programs of `torch.export` and `torch.jit.trace`. Without a client, or with `None`,

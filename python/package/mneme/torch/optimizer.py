@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Callable, Optional, Union
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
 
 import torch
 
@@ -42,8 +42,8 @@ class Optimizer(torch.optim.Optimizer):
 
     def __init__(
         self,
-        model: Union[torch.nn.Module, Iterable[dict[str, Any]]],
-        lr: Optional[float] = None,
+        model: torch.nn.Module | Iterable[dict[str, Any]],
+        lr: float | None = None,
         *,
         synchronous: bool = True,
         process_group: Any = None,
@@ -98,7 +98,7 @@ class Optimizer(torch.optim.Optimizer):
             values.clamp_(-clip_value, clip_value)
 
     @torch.compiler.disable
-    def step(self, closure: Optional[Callable[[], Any]] = None) -> Any:
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Pushes the gradients. Returns the result of `closure`, which is called first.
 
         Raises `NotFiniteError` and pushes nothing if a gradient is not finite. After any other

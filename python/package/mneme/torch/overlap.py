@@ -7,7 +7,6 @@ import contextlib
 import os
 import threading
 from collections.abc import Iterable, Sequence
-from typing import Optional
 
 from mneme.errors import MnemeError
 from mneme.torch.pushes import Push, Pusher, unfinished
@@ -30,15 +29,13 @@ class OverlappingPusher(Pusher):
         self._background, self._lock = Pusher(False), threading.Lock()
         self._background.fence = self.fence
         #: The identities of the tables of the step that is under way.
-        self._tables: Optional[list[object]] = None
+        self._tables: list[object] | None = None
         #: Ranks tell each other of its end in a thread, so that each may be the first to read.
-        self._ranks: Optional[Ranks] = None
+        self._ranks: Ranks | None = None
         self._thread = concurrent.futures.ThreadPoolExecutor(1, "mneme-step")
-        self._ending: Optional[concurrent.futures.Future[None]] = None
+        self._ending: concurrent.futures.Future[None] | None = None
 
-    def begin(
-        self, ranks: Optional[Ranks], pushes: Sequence[Push], tables: Iterable[object]
-    ) -> None:
+    def begin(self, ranks: Ranks | None, pushes: Sequence[Push], tables: Iterable[object]) -> None:
         """Begins a step on all ranks. The last one must have been flushed."""
         if ranks is None:  # ranks hear of it together, in `flush`
             self.fence.check()
@@ -71,7 +68,7 @@ class OverlappingPusher(Pusher):
                 self._ending.exception()
             self._background.wait()
 
-    def _ended(self) -> Optional[concurrent.futures.Future[None]]:
+    def _ended(self) -> concurrent.futures.Future[None] | None:
         if (ending := self._ending) is not None:
             ending.exception()
         self._ending = None

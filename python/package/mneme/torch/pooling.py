@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, Optional
+from typing import Any, NamedTuple
 
 import torch
 from torch.nn import functional
@@ -17,7 +17,7 @@ class Pulled(NamedTuple):
     rows: torch.Tensor
     index: torch.Tensor
     #: The position of the padding row, if the module has one.
-    padding_idx: Optional[int]
+    padding_idx: int | None
 
 
 def checked_mode(mode: str) -> str:
@@ -48,7 +48,7 @@ def pool(
     return functional.embedding_bag(index, rows, offsets, per_sample_weights=weights, **options)
 
 
-def _like(given: Any, other: torch.Tensor) -> Optional[torch.Tensor]:
+def _like(given: Any, other: torch.Tensor) -> torch.Tensor | None:
     if given is None:
         return None
     return (given if isinstance(given, torch.Tensor) else torch.as_tensor(given)).to(other)

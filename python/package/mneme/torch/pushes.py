@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Sequence
-from typing import Any, Callable, NamedTuple, Optional
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import numpy.typing as npt
 
@@ -24,7 +24,7 @@ class Push(NamedTuple):
     values: npt.NDArray[Any]
     mode: None
     #: The step's number, if the table's optimizer takes it from the caller.
-    step: Optional[int]
+    step: int | None
     lr: float
 
 
@@ -42,7 +42,7 @@ class Pusher:
         self.has_failed = False
         #: Each entry is one call: the pushes of one step through one client.
         self._queued: collections.deque[list[Push]] = collections.deque()
-        self._in_flight: Optional[tuple[list[Push], Call[Any]]] = None
+        self._in_flight: tuple[list[Push], Call[Any]] | None = None
         #: The errors of pushes that may be partly applied.
         self._resumable: list[MnemeError] = []
         #: The mutable tables of each synchronous rank, so that rank 0 can save without the others.

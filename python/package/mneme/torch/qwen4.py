@@ -14,7 +14,7 @@ import threading
 import warnings
 import weakref
 from collections.abc import Iterator, Mapping
-from typing import Any, Optional
+from typing import Any
 
 import safetensors
 import torch
@@ -57,12 +57,12 @@ class _ModelEngram(Engram):
     """Keeps a prefetched step for each thread, since several may run one model at once."""
 
     @property
-    def _step(self) -> Optional[_Step]:
+    def _step(self) -> _Step | None:
         owner, step = getattr(_thread, "step", (None, None))
         return step if owner is not None and owner() is self else None
 
     @_step.setter
-    def _step(self, step: Optional[_Step]) -> None:
+    def _step(self, step: _Step | None) -> None:
         _thread.step = weakref.ref(self), step
 
 
@@ -113,7 +113,7 @@ class NGramRows(torch.nn.Module):
             return rows.to(self._like.dtype)
         return rows.to(self.weight_scale.dtype) * self.weight_scale.to(rows.device)
 
-    def _context(self, cache: Any) -> Optional[torch.Tensor]:
+    def _context(self, cache: Any) -> torch.Tensor | None:
         if cache is None:
             return None
         if hasattr(cache, "get_conv_state"):
@@ -122,13 +122,13 @@ class NGramRows(torch.nn.Module):
             return cache.layers[self.layer_idx].conv_states[_CONTEXT_STATE]
         return None
 
-    def _history(self, context: Optional[torch.Tensor], tokens: torch.Tensor) -> torch.Tensor:
+    def _history(self, context: torch.Tensor | None, tokens: torch.Tensor) -> torch.Tensor:
         if context is None:
             context = tokens.new_full((len(tokens), self.context_len), self.eos)
         return torch.cat([context.to(tokens.device), tokens], 1)
 
     def _texts(
-        self, history: torch.Tensor, length: int, seq_idx: Optional[torch.Tensor]
+        self, history: torch.Tensor, length: int, seq_idx: torch.Tensor | None
     ) -> tuple[torch.Tensor, int]:
         """The texts to look up, and how many of their last tokens have rows.
 
@@ -146,7 +146,7 @@ class NGramRows(torch.nn.Module):
 class Attachment:
     """Gives one model a table: `building` surrounds its construction, and `finish` follows it."""
 
-    def __init__(self, table: Table, freeze: Optional[bool], deadline: Optional[float]) -> None:
+    def __init__(self, table: Table, freeze: bool | None, deadline: float | None) -> None:
         self._table = qwen4.ModelTable(checked_table(table))
         found = self._table.description
         if qwen4.is_nvfp4(self._table.planes):

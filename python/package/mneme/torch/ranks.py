@@ -15,7 +15,7 @@ import json
 import pickle
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, Optional
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -69,7 +69,7 @@ class Ranks:
         self.device = _device(distributed.get_backend_config(group), devices)
 
     @classmethod
-    def of(cls, group: Any, devices: Iterable[torch.device] = ()) -> Optional[Ranks]:
+    def of(cls, group: Any, devices: Iterable[torch.device] = ()) -> Ranks | None:
         """The ranks of a group, or of the default one. `None` if this process is alone.
 
         `devices` are those of the model, for a backend that moves no host memory.
@@ -131,8 +131,8 @@ class Ranks:
         return found
 
     def average(
-        self, tables: Sequence[Shared], gradients: Sequence[Optional[SparseRows]]
-    ) -> tuple[list[Optional[SparseRows]], bool]:
+        self, tables: Sequence[Shared], gradients: Sequence[SparseRows | None]
+    ) -> tuple[list[SparseRows | None], bool]:
         """Each table's average gradient for the keys that this rank owns, and whether the
         gradients of all ranks are finite. A table has `None` if no rank has a gradient for it."""
         self._check_nobody_has_joined()
@@ -162,7 +162,7 @@ class Ranks:
 
 
 @contextlib.contextmanager
-def together(ranks: Optional[Ranks], what: str) -> Iterator[None]:
+def together(ranks: Ranks | None, what: str) -> Iterator[None]:
     """Ends with a barrier, and raises on all ranks if the block has raised on one."""
     try:
         yield
@@ -175,7 +175,7 @@ def together(ranks: Optional[Ranks], what: str) -> Iterator[None]:
             raise MnemeError(f"{what} failed on rank {rank}: {line}")
 
 
-def push_together(ranks: Optional[Ranks], pusher: Pusher, pushes: Sequence[Push]) -> None:
+def push_together(ranks: Ranks | None, pusher: Pusher, pushes: Sequence[Push]) -> None:
     """Pushes a step. It fails on all ranks if it has failed on one."""
     failure = None
     try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Union
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -16,7 +16,7 @@ _HOST = torch.device("cpu")
 _NO_FLOATS = torch.empty(0, dtype=torch.float32, device=_HOST)
 
 
-def as_tensor(rows: npt.NDArray[Any]) -> Union[torch.Tensor, dict[str, torch.Tensor]]:
+def as_tensor(rows: npt.NDArray[Any]) -> torch.Tensor | dict[str, torch.Tensor]:
     """Pulled rows as a tensor of the same memory, also those of bf16 and fp8.
 
     Rows whose planes differ give a tensor for each plane, by name. A plane is copied only if it is

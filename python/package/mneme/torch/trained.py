@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Iterator, Sequence
-from typing import Any, Callable, Optional
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import torch
 
@@ -25,17 +25,17 @@ from mneme.torch.watch import Watch, parameters_of
 class Placeholder(torch.nn.Parameter):
     """An empty parameter in `param_groups` whose `grad` is computed when it is read."""
 
-    read: Callable[[], Optional[torch.Tensor]]
+    read: Callable[[], torch.Tensor | None]
 
     @classmethod
-    def of(cls, read: Callable[[], Optional[torch.Tensor]]) -> Placeholder:
+    def of(cls, read: Callable[[], torch.Tensor | None]) -> Placeholder:
         """A placeholder whose `grad` is the result of `read`."""
         placeholder = cls(torch.empty(0, device="cpu"))
         placeholder.read = read
         return placeholder
 
     @property
-    def grad(self) -> Optional[torch.Tensor]:
+    def grad(self) -> torch.Tensor | None:
         return self.read()
 
 
@@ -69,7 +69,7 @@ class TrainedTable:
         self.gradient = Gradient(tables.pusher, tables.watch, self.placeholder)
 
     @property
-    def values(self) -> Optional[torch.Tensor]:
+    def values(self) -> torch.Tensor | None:
         """The rows of the summed gradient."""
         return None if self.gradient.total is None else self.gradient.total.values
 
@@ -91,7 +91,7 @@ class TrainedTables:
     """The tables in `groups`, which are those that the optimizer was given."""
 
     def __init__(
-        self, groups: Sequence[dict[str, Any]], lr: Optional[float], pusher: Pusher, group: Any
+        self, groups: Sequence[dict[str, Any]], lr: float | None, pusher: Pusher, group: Any
     ) -> None:
         models = [given["params"] for given in groups]
         devices = [device for model in models for device in places.devices(model)]
@@ -113,7 +113,7 @@ class TrainedTables:
     def __iter__(self) -> Iterator[TrainedTable]:
         return iter(self._tables)
 
-    def _own_tables(self, groups: Any, lr: Optional[float]) -> list[TrainedTable]:
+    def _own_tables(self, groups: Any, lr: float | None) -> list[TrainedTable]:
         tables: dict[object, TrainedTable] = {}
         for at, given in enumerate(groups):
             for module, source in _trainable(given["params"]):
@@ -158,7 +158,7 @@ class TrainedTables:
         for table, rows in zip(self, new):
             table.gradient.add(rows)
 
-    def read(self, table: TrainedTable) -> Optional[torch.Tensor]:
+    def read(self, table: TrainedTable) -> torch.Tensor | None:
         """The gradient of a table, for whoever may change it in place."""
         self.settle()
         self.watch.on_handled()

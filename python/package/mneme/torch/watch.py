@@ -10,7 +10,7 @@ import functools
 import warnings
 import weakref
 from collections.abc import Sequence
-from typing import Any, Optional
+from typing import Any
 
 import torch
 from torch.optim.optimizer import (
@@ -45,14 +45,14 @@ class Watch:
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter]) -> None:
         self.parameters = parameters
-        self._warned: set[tuple[str, Optional[str]]] = set()
+        self._warned: set[tuple[str, str | None]] = set()
         #: A table that was looked up for training, and the gradients that tables have had.
-        self._looked_up: Optional[str] = None
+        self._looked_up: str | None = None
         self._gradients = 0
         #: `_gradients` at the last step of each other optimizer since the tables' own.
         self._steps: dict[int, int] = {}
         #: The first table whose gradients wait for a step.
-        self._waiting: Optional[str] = None
+        self._waiting: str | None = None
         self._hook: Any = None
         self.on_clear()
         _watches().add(self)
@@ -86,7 +86,7 @@ class Watch:
             self._hook.remove()
         self._waiting = self._hook = None
         #: One parameter with its gradient, and the versions of both after the last pass.
-        self._seen: Optional[tuple[torch.Tensor, torch.Tensor, int, int]] = None
+        self._seen: tuple[torch.Tensor, torch.Tensor, int, int] | None = None
         self._is_queued = self._has_changed = self._is_handled = self._is_over = False
 
     def before_other_step(self) -> None:
@@ -136,7 +136,7 @@ class Watch:
                 self._hook.remove()
             self._hook = parameter.register_hook(self._before_accumulation)
 
-    def warn(self, cause: str, table: Optional[str] = None) -> None:
+    def warn(self, cause: str, table: str | None = None) -> None:
         """Gives a warning, unless it was given for this table before."""
         if (cause, table) not in self._warned:
             self._warned.add((cause, table))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import os
-from typing import Any, Optional
+from typing import Any
 
 from mneme.client import Client
 from mneme.errors import MnemeError
@@ -55,7 +55,7 @@ class Attachment:
         """The parameters that are still attached."""
         return [rows.weight for rows in self.tables if rows.weight is not None]
 
-    def ranks(self) -> Optional[Ranks]:
+    def ranks(self) -> Ranks | None:
         """The ranks, looked up at each use because a trainer may make its process group late."""
         if not is_distributed():
             return None

@@ -6,8 +6,8 @@ from __future__ import annotations
 import functools
 import math
 import threading
-from collections.abc import Sequence
-from typing import Any, Callable, Optional, Union, cast
+from collections.abc import Callable, Sequence
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -43,7 +43,7 @@ class Arriving:
 
     def __init__(self, stream: Any, make: Callable[[], SparseRows]) -> None:
         self._stream, self._make = stream, make
-        self._made: Optional[SparseRows] = None
+        self._made: SparseRows | None = None
         self._all.append(self)
         private.after_backward(self.get)
 
@@ -62,11 +62,11 @@ class Arriving:
 class Sums(Store):
     """The sum of `parts`, and zeros elsewhere. Copies share parts, so none is ever changed."""
 
-    def __init__(self, rows: Rows, parts: Sequence[Union[SparseRows, Arriving]]) -> None:
+    def __init__(self, rows: Rows, parts: Sequence[SparseRows | Arriving]) -> None:
         self.rows, self._parts = rows, list(parts)
         #: Among ranks the first part is this rank's share of the average, and these are the
         #: `NORMS` of all shares together. So clipping and `GradScaler` need no collective.
-        self.norms: Optional[torch.Tensor] = None
+        self.norms: torch.Tensor | None = None
         self.are_norms_current = True
 
     @classmethod

@@ -4,7 +4,8 @@ would give dense gradients. Each returns `None` for arguments that it leaves to 
 from __future__ import annotations
 
 import functools
-from typing import Any, Callable, Optional, Union
+from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import torch
@@ -53,7 +54,7 @@ def as_ids(given: Any, weight: Any) -> Any:
 
 
 def _pull(
-    weight: Any, scales: Any, feature: Feature, padding: Optional[int], learns: tuple[bool, ...]
+    weight: Any, scales: Any, feature: Feature, padding: int | None, learns: tuple[bool, ...]
 ) -> tuple[torch.Tensor, _mneme.Batch]:
     rows, device = weight.store, weight.device
     rows.is_in_use = True
@@ -75,7 +76,7 @@ def _check_backward(rows: Rows) -> None:
     rows.check_finished()
 
 
-def _gradient(rows: Rows, part: Union[SparseRows, Arriving], like: torch.Tensor) -> torch.Tensor:
+def _gradient(rows: Rows, part: SparseRows | Arriving, like: torch.Tensor) -> torch.Tensor:
     return RowGradient(Sums(rows, [part]), like.dtype, like.device)
 
 
@@ -134,7 +135,7 @@ class _Slice(torch.autograd.Function):
 _apply_lookup = private.direct_apply(_Lookup)
 
 
-def _in_request(weight: Any, feature: Feature, padding: Optional[int], shape: Any = None) -> Any:
+def _in_request(weight: Any, feature: Feature, padding: int | None, shape: Any = None) -> Any:
     """The output if a served model is answering a request, or `None`. Its pull may wait."""
     if (request := deferred.current()) is None or weight.requires_grad:
         return None
@@ -158,7 +159,7 @@ def _look_up(weight: Any, scales: Any, feature: Feature, padding: Any, by_count:
     return apply(weight, scales, (feature, padding, by_count))
 
 
-def _copy_of_rows(ids: Any, weight: Any, padding: Optional[int]) -> tuple[Any, Any, Optional[int]]:
+def _copy_of_rows(ids: Any, weight: Any, padding: int | None) -> tuple[Any, Any, int | None]:
     """The ids, weight and padding of a copy of these rows, which `max_norm` may change."""
     last = ids.new_tensor([(padding or 0) % len(weight)])
     keys, among = torch.cat([ids.flatten(), last]).unique(return_inverse=True)
@@ -169,8 +170,8 @@ def _copy_of_rows(ids: Any, weight: Any, padding: Optional[int]) -> tuple[Any, A
 def _embedding(
     input: Any,
     weight: Any,
-    padding_idx: Optional[int] = None,
-    max_norm: Optional[float] = None,
+    padding_idx: int | None = None,
+    max_norm: float | None = None,
     norm_type: float = 2.0,
     scale_grad_by_freq: bool = False,
     sparse: bool = False,
@@ -204,14 +205,14 @@ def _embedding_bag(
     input: Any,
     weight: Any,
     offsets: Any = None,
-    max_norm: Optional[float] = None,
+    max_norm: float | None = None,
     norm_type: float = 2,
     scale_grad_by_freq: bool = False,
     mode: str = "mean",
     sparse: bool = False,
     per_sample_weights: Any = None,
     include_last_offset: bool = False,
-    padding_idx: Optional[int] = None,
+    padding_idx: int | None = None,
 ) -> Any:
     scales, is_plain = per_sample_weights, is_readable(input)
     if not (is_table(weight) and (is_plain or is_ids(input := as_ids(input, weight)))):

@@ -9,9 +9,9 @@ import math
 import secrets
 import warnings
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from multiprocessing.reduction import ForkingPickler
-from typing import Any, Callable, Literal, Optional, TypeVar, Union
+from typing import Any, Literal, TypeVar
 
 import torch
 from torch import nn
@@ -45,17 +45,17 @@ _begun: set[str] = set()
 def attach(
     model: nn.Module,
     client: Client,
-    prefix: Union[str, BundleVersion],
+    prefix: str | BundleVersion,
     *,
-    filter: Optional[Callable[[str, nn.Module], bool]] = None,
+    filter: Callable[[str, nn.Module], bool] | None = None,
     limit: int = 256 << 20,
     fresh: bool = False,
     overwrite: bool = False,
     serve: bool = False,
     save_rows: bool = True,
     kind: Literal["dense", "hashed"] = "dense",
-    optimizer: Optional[str] = None,
-    options: Optional[Mapping[str, Union[float, str]]] = None,
+    optimizer: str | None = None,
+    options: Mapping[str, float | str] | None = None,
     process_group: Any = None,
     overlap: bool = False,
     pool_at_nodes: bool = False,
@@ -162,7 +162,7 @@ def _pick(model: nn.Module, filter: Any) -> dict[str, nn.Module]:
     return picked
 
 
-def _obstacle(model: nn.Module, weight: Any) -> Optional[str]:
+def _obstacle(model: nn.Module, weight: Any) -> str | None:
     if rows_of(weight):
         return None
     if type(weight) is not nn.Parameter or not (weight.is_floating_point() and weight.numel()):
@@ -215,9 +215,7 @@ def _move(
             rows.table()
 
 
-def _inits(
-    model: nn.Module, modules: dict[Rows, nn.Module], given: Optional[str]
-) -> dict[Rows, str]:
+def _inits(model: nn.Module, modules: dict[Rows, nn.Module], given: str | None) -> dict[Rows, str]:
     inits, own = {}, torchrec_adapter().initializers(model) if torchrec_adapter() else {}
     for rows, module in modules.items():
         inits[rows] = given or initializers.of_module(rows.name, module, own.get(module), "attach")

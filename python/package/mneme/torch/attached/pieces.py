@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Optional
+from typing import Any
 
 import numpy as np
 import torch
@@ -42,7 +42,7 @@ def run(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any], large: 
     return None
 
 
-def _row_axis(view: Any) -> Optional[int]:
+def _row_axis(view: Any) -> int | None:
     """The dimension along which a view goes from one row of the table to the next."""
     layout = view.view_layout
     steps = [step if size > 1 else 0 for size, step in zip(layout.shape, layout.stride())]

@@ -7,10 +7,10 @@ import ctypes
 import functools
 import operator
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import islice
 from types import FrameType
-from typing import Any, Callable, Optional
+from typing import Any
 
 import torch
 
@@ -250,7 +250,7 @@ def is_within(package: str) -> bool:
 
 
 def _frames() -> Iterator[FrameType]:
-    frame: Optional[FrameType] = sys._getframe()
+    frame: FrameType | None = sys._getframe()
     while frame is not None:
         yield frame
         frame = frame.f_back
@@ -300,7 +300,7 @@ def is_assigning(metadata: dict[str, Any]) -> bool:
     return bool(metadata.get("assign_to_params_buffers"))
 
 
-def hide_from_ddp(ddp: Any, names: Sequence[str], spare: Optional[torch.Tensor]) -> None:
+def hide_from_ddp(ddp: Any, names: Sequence[str], spare: torch.Tensor | None) -> None:
     """Makes a `DistributedDataParallel` that is being constructed ignore parameters.
 
     It needs at least one, so it gets `spare` if none would be left.

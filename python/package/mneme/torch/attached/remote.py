@@ -6,7 +6,7 @@ from __future__ import annotations
 import collections
 import warnings
 from collections.abc import Sequence
-from typing import Any, NoReturn, Optional
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
@@ -226,7 +226,7 @@ class OptimizerState(Remote):
     """
 
     #: The table's version, if this stands for a copy in host memory that was too large to make.
-    _copied_at: Optional[int] = None
+    _copied_at: int | None = None
 
     def is_saved(self) -> bool:
         """Whether a checkpoint that is written now holds its values."""
@@ -267,7 +267,7 @@ class LeftOut:
     It is no dict, because `torch.distributed.checkpoint` would save that under another key.
     """
 
-    def __init__(self, state: Optional[OptimizerState]) -> None:
+    def __init__(self, state: OptimizerState | None) -> None:
         self.state = state
 
     def __deepcopy__(self, memo: Any) -> LeftOut:
@@ -293,7 +293,7 @@ def may_assign_data(old: Any, new: Any) -> bool:
 
 def type_after(tensor: torch.Tensor, options: dict[str, Any]) -> tuple[Any, Any]:
     """The dtype and the device of a conversion's result. The device gets its index."""
-    device: Optional[torch.device] = options.get("device")
+    device: torch.device | None = options.get("device")
     device = tensor.device if device is None else torch.empty(0, device=device).device
     return options.get("dtype") or tensor.dtype, device
 

@@ -7,7 +7,7 @@ import inspect
 import warnings
 import weakref
 from collections.abc import Mapping
-from typing import Any, NamedTuple, Optional
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -35,7 +35,7 @@ class Rule(NamedTuple):
     #: What torch calls the planes of its state.
     planes: tuple[str, ...]
     #: The table's option `step`, once it is known.
-    step: Optional[str] = None
+    step: str | None = None
 
     @property
     def catches_up(self) -> bool:
@@ -63,7 +63,7 @@ def _kind(optimizer: Any) -> Any:
     return next((kind for kind in kinds if inspect.unwrap(kind.step) is step), None)
 
 
-def rule_of(optimizer: optim.Optimizer, group: dict[str, Any]) -> Optional[Rule]:
+def rule_of(optimizer: optim.Optimizer, group: dict[str, Any]) -> Rule | None:
     """The rule of a parameter group, or `None` if the nodes have no such rule."""
     kind, decay = _kind(optimizer.__class__), float(group.get("weight_decay") or 0)
     if kind is None or any(map(group.get, ("nesterov", "dampening", "amsgrad", "differentiable"))):

@@ -10,8 +10,8 @@ import time
 import warnings
 import weakref
 import zlib
-from collections.abc import Iterator
-from typing import Any, Callable, Optional
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import numpy as np
 import torch
@@ -101,7 +101,7 @@ class Rows(Store):
     def __init__(self, attachment: Attachment, name: str, weight: torch.Tensor) -> None:
         self.rows, self.attachment, self.name = self, attachment, name
         #: A weak reference, because Python collects no cycle through a gradient or a hook.
-        self.parameter: Optional[weakref.ref[torch.Tensor]] = None
+        self.parameter: weakref.ref[torch.Tensor] | None = None
         self.count: int = weight.shape[0]
         self.dim: int = weight.shape[1]
         self.layout = torch.empty(weight.shape, dtype=torch.float32, device="meta")
@@ -111,29 +111,29 @@ class Rows(Store):
         self.is_hashed = attachment.is_hashed
         self.is_from_meta: bool = weight.is_meta
         #: The arguments with which this `attach` has created the table. Only rank 0 has them.
-        self.created_with: Optional[dict[str, Any]] = None
+        self.created_with: dict[str, Any] | None = None
         #: Whether a checkpoint is being written, and whether an initializer was skipped.
         self.is_loading = self.has_skipped = False
         #: Whether the model has looked up a row or got a gradient, so that it is initialized.
         self.is_in_use = False
-        self.padding_idx: Optional[int] = None
+        self.padding_idx: int | None = None
         #: Loads only the rows of the snapshot that the table held at this `version`.
-        self.reload: Optional[tuple[Callable[[], None], int]] = None
+        self.reload: tuple[Callable[[], None], int] | None = None
         #: The tensors of these rows other than the weight, by their `id`.
         self.views: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         #: The last tensor that was assigned to `weight.data`, and its version then.
-        self.assigned: Optional[tuple[weakref.ref[torch.Tensor], int]] = None
+        self.assigned: tuple[weakref.ref[torch.Tensor], int] | None = None
         #: What has loaded the rows since the last step: "state_dict", "snapshot" or "rows".
-        self.loaded_from: Optional[str] = None
+        self.loaded_from: str | None = None
         #: The optimizer of the last step, its pusher, and the rule that it had.
-        self.optimizer: Optional[weakref.ref[torch.optim.Optimizer]] = None
+        self.optimizer: weakref.ref[torch.optim.Optimizer] | None = None
         self.pusher = Pusher(True)
         self.rule: Any = None
         #: The planes of optimizer state, by the names that torch has for them.
         self.states: dict[str, State] = {}
         self.whole_reads = WholeReads(name, self.count)
         #: The cache key (version, dtype, device), and all rows of that sealed version.
-        self.kept: Optional[tuple[tuple[Any, ...], torch.Tensor]] = None
+        self.kept: tuple[tuple[Any, ...], torch.Tensor] | None = None
         #: When the nodes have last confirmed those rows.
         self.confirmed_at = 0.0
         #: Lets one thread fetch the rows to keep. A forked child has its own.
@@ -213,12 +213,12 @@ class Rows(Store):
         table = self.source.table
         return table if self.attachment.serve else table._without_staleness()
 
-    def fits(self, count: Optional[int] = None) -> bool:
+    def fits(self, count: int | None = None) -> bool:
         """Whether so many rows, or all, are within the limit."""
         count = self.count if count is None else count
         return count * self.dim * 4 <= self.limit and not (self.is_hashed and count == self.count)
 
-    def check_limit(self, count: int, what: object, remedy: Optional[str] = None) -> None:
+    def check_limit(self, count: int, what: object, remedy: str | None = None) -> None:
         """Refuses to bring more rows into the process than the limit allows."""
         if self.fits(count):
             return
@@ -233,7 +233,7 @@ class Rows(Store):
             f"the limit of {self.limit} B: {remedy}, or give attach limit={count * self.dim * 4}"
         )
 
-    def pieces(self, count: Optional[int] = None) -> Iterator[slice]:
+    def pieces(self, count: int | None = None) -> Iterator[slice]:
         """Ranges that cover so many rows, or all, each within the limit."""
         count = self.count if count is None else count
         if self.is_hashed:
@@ -288,7 +288,7 @@ class Rows(Store):
         self.loaded_from = origin
         self.version += 1
 
-    def all_if_kept(self, needed: int, dtype: Any, device: Any) -> Optional[torch.Tensor]:
+    def all_if_kept(self, needed: int, dtype: Any, device: Any) -> torch.Tensor | None:
         """All rows of a sealed table, for an operator that reads `needed` and changes none.
 
         They are fetched once for a version. An erasure makes another.
@@ -355,7 +355,7 @@ class State(Store):
     #: The type of its elements in the table.
     _STORED: Any = np.float32
 
-    def __init__(self, rows: Rows, plane: int, width: Optional[int] = None) -> None:
+    def __init__(self, rows: Rows, plane: int, width: int | None = None) -> None:
         self.rows = rows
         start = rows.dim * (rows.source.table.dtype.itemsize + 4 * plane)
         self._bytes = slice(start, start + 4 * (width or rows.dim))
