@@ -24,7 +24,7 @@ pub const PATH_PROBES: usize = 8;
 
 /// How long an import that has emptied its table waits for the old rows' memory. A node frees it
 /// once every client that reads it directly has released it, or that client's lease has expired.
-pub const MEMORY_DRAINED_WITHIN: Duration = Duration::from_secs(60);
+pub const MEMORY_DRAINED_WITHIN: Duration = Duration::from_mins(1);
 
 /// A scan may restart shards this many times its shard count: enough for a move and a fail-over.
 pub(crate) const SCAN_RESTARTS_PER_SHARD: u32 = 2;
@@ -47,7 +47,7 @@ pub const PREVIEW_ROWS: u64 = 5;
 pub const PREVIEW_VALUES: usize = 8;
 
 /// Unused. It is kept because it is released API.
-pub const VERIFY_DEADLINE: Duration = Duration::from_secs(60);
+pub const VERIFY_DEADLINE: Duration = Duration::from_mins(1);
 
 /// The concurrent requests of a snapshot, restore or verification, per node or local directory.
 /// With several in flight, reading, hashing and disk waits overlap.
@@ -70,7 +70,7 @@ pub(crate) const SNAPSHOT_PAUSES: [Duration; 4] = [
 pub(crate) const BEGIN_WAIT: Duration = Duration::from_secs(2);
 
 /// A command locks its temporary folder within this time. An older, unlocked one is abandoned.
-pub(crate) const COPY_LOCKED_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const COPY_LOCKED_WITHIN: Duration = Duration::from_mins(1);
 
 /// How long a failed snapshot waits for a node to remove its files. The node goes on afterwards.
 pub(crate) const ABANDON_WAIT: Duration = Duration::from_secs(10);
@@ -162,7 +162,7 @@ pub(crate) const CHECKPOINT_PARTS_MAX: u64 = 1 << 16;
 pub(crate) const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// For how long a version of a bundle must have been unused before a prune drops it, by default.
-pub(crate) const PRUNE_IDLE_DEFAULT: Duration = Duration::from_secs(600);
+pub(crate) const PRUNE_IDLE_DEFAULT: Duration = Duration::from_mins(10);
 
 /// The shortest idle time that a prune accepts. Open handles are reported every 2 s, and one report
 /// may be lost.

@@ -22,7 +22,7 @@ pub fn run(memory: &[u8], row_bytes: usize, batch: usize, seconds: f64) -> Figur
     let mut keys = Keys::new((memory.len() / row_bytes) as u64, 7);
     let mut batch_keys = vec![0; batch];
     let mut out = vec![0; batch * row_bytes];
-    let Ok(figure) = measure::<std::convert::Infallible>(batch, seconds, || {
+    let Ok(figure) = measure::<!>(batch, seconds, || {
         keys.fill(&mut batch_keys);
         for (key, row) in batch_keys.iter().zip(out.chunks_exact_mut(row_bytes)) {
             let from = *key as usize * row_bytes;

@@ -62,7 +62,7 @@ pub const CLOSE_WAIT: Duration = Duration::from_millis(1200);
 
 /// The default deadline for a change of the catalogue's members. A new member may have to receive a
 /// whole snapshot.
-pub const MEMBERS_DEADLINE: Duration = Duration::from_secs(60);
+pub const MEMBERS_DEADLINE: Duration = Duration::from_mins(1);
 
 /// How long one member may take to report which members it can reach, when there is no leader.
 pub const MEMBER_DEADLINE: Duration = Duration::from_secs(2);

@@ -484,7 +484,7 @@ mod tests {
         }
         assert_eq!(
             "2m".parse::<Span>().expect("valid").0,
-            Duration::from_secs(120)
+            Duration::from_mins(2)
         );
         for bad in ["", "5", "s", "-1s", "5 s", "1w", "99999999999999999999s"] {
             assert!(bad.parse::<Span>().is_err(), "{bad}");

@@ -147,7 +147,7 @@ pub(crate) const RECOVERY_PROBES_APART: Duration = Duration::from_millis(60);
 /// The first and the longest interval between measurements of the round-trip times to a table's
 /// copies. A command that pulls only once exits before the first measurement.
 pub(crate) const DISTANCE_INTERVALS: [Duration; 2] =
-    [Duration::from_millis(500), Duration::from_secs(120)];
+    [Duration::from_millis(500), Duration::from_mins(2)];
 
 /// A node that may be down gets this many probes, about one in each [`COPY_SILENT_AFTER`].
 pub(crate) const LIVENESS_PROBES: usize = 16;
@@ -508,7 +508,7 @@ pub(crate) const RDMA_STRIPED_BYTES: u64 = 64 << 10;
 pub(crate) const RDMA_ROUTE_ROUNDS: usize = 8;
 
 /// How long a failed RDMA route (a pair of ports) is ranked behind all others.
-pub(crate) const RDMA_FAILED_ROUTE_KEPT: Duration = Duration::from_secs(300);
+pub(crate) const RDMA_FAILED_ROUTE_KEPT: Duration = Duration::from_mins(5);
 
 /// How often an RDMA session checks whether the ports of either end have changed since its set-up.
 pub(crate) const RDMA_PORTS_COMPARED_EVERY: Duration = Duration::from_secs(5);
@@ -531,10 +531,10 @@ pub(crate) const RDMA_SLOW_FAILURE: Duration = Duration::from_millis(200);
 pub(crate) const RDMA_RETRIED_AFTER: Duration = Duration::from_secs(5);
 
 /// A session that is unused for this long releases its queue pairs. It exceeds a training step.
-pub(crate) const RDMA_UNUSED_MAX: Duration = Duration::from_secs(300);
+pub(crate) const RDMA_UNUSED_MAX: Duration = Duration::from_mins(5);
 
 /// How long a node may take to register shards: pinning a terabyte takes tens of seconds.
-pub(crate) const RDMA_ATTACH_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const RDMA_ATTACH_WITHIN: Duration = Duration::from_mins(1);
 
 /// The least time between two requests to a node for the memory windows of a growing table.
 pub(crate) const RDMA_ATTACHES_APART: Duration = Duration::from_secs(1);
@@ -618,7 +618,7 @@ pub(crate) const FROZEN_AFTER: Duration = Duration::from_secs(1);
 pub(crate) const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The longest wait for nodes that make progress.
-pub(crate) const LONG_WORK_MAX: Duration = Duration::from_secs(30 * 86_400);
+pub(crate) const LONG_WORK_MAX: Duration = Duration::from_hours(30 * 24);
 
 /// The default deadline of a step of the administrative tools. The extra nanosecond distinguishes
 /// it from a caller's own ten minutes, which are not extended.
@@ -626,7 +626,7 @@ pub(crate) const LONG_WORK_MAX: Duration = Duration::from_secs(30 * 86_400);
 pub const LONG_STEP_DEADLINE: Duration = Duration::new(600, 1);
 
 /// Work that is past its default deadline fails when no node has made progress for this long.
-pub(crate) const PROGRESS_STALL: Duration = Duration::from_secs(60);
+pub(crate) const PROGRESS_STALL: Duration = Duration::from_mins(1);
 
 /// How often a client logs that a node is still at work.
 pub(crate) const PROGRESS_LOGGED_EVERY: Duration = Duration::from_secs(30);

@@ -190,7 +190,7 @@ mod tests {
         let left_out = written.iter().sum::<u64>() + kind.left_out;
         assert_eq!(written.len() as u64 + left_out, 120);
         // After a long pause the full burst is allowed again.
-        let later = start + Duration::from_secs(3600);
+        let later = start + Duration::from_hours(1);
         assert!(kind.admit(later).is_some_and(|left_out| left_out > 0));
         assert!((1..LOG_LINES_AT_ONCE).all(|_| kind.admit(later) == Some(0)));
         assert_eq!(kind.admit(later), None);

@@ -78,7 +78,6 @@ pub const SNAPSHOT_PIECE_BYTES: usize = 1 << 20;
 /// The largest Raft snapshot that a member accepts: ten times what the largest cluster needs.
 pub const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
 
-#[doc(hidden)]
 pub use self::MESSAGE_BYTES_MAX as LETTER_BYTES_MAX;
 
 /// The largest message: one frame.
@@ -115,7 +114,7 @@ pub const WRITE_WAIT: Duration = Duration::from_secs(3);
 pub const VOTES_MAX: usize = 5;
 
 /// How long a joining member may take to receive the snapshot and the later log entries.
-pub const CATCH_UP_WAIT: Duration = Duration::from_secs(60);
+pub const CATCH_UP_WAIT: Duration = Duration::from_mins(1);
 
 /// How long a new member waits for standbys to become voters before it reports ready anyway.
 pub(crate) const VOTES_WAIT: Duration = Duration::from_secs(5);
@@ -127,7 +126,6 @@ pub(crate) const VOTER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 /// The timeout of a ping to another member.
 pub const PING_WAIT: Duration = Duration::from_millis(500);
 
-#[doc(hidden)]
 pub use self::READY_POLL_INTERVAL as SETTLE_INTERVAL;
 
 /// The polling interval while a member waits for its group to be ready.
@@ -227,7 +225,7 @@ pub const REVOCATION_KEPT: Duration = mneme_net::limits::AUTHORITY_VALIDITY;
 
 /// How far the clock of a revoking host may be ahead of this member's. A clock that is years ahead
 /// would revoke the certificates issued in those years.
-pub const REVOCATION_AHEAD_MAX: Duration = Duration::from_secs(3600);
+pub const REVOCATION_AHEAD_MAX: Duration = Duration::from_hours(1);
 
 /// The most shards of all tables together. A million have been tested, and each takes a few hundred
 /// bytes of a member's memory.
@@ -368,10 +366,10 @@ pub const MOVE_FAILURE_PAUSE: Duration = Duration::from_secs(5);
 pub(crate) const HAND_OVER_PAUSE: Duration = Duration::from_secs(5);
 
 /// The longest pause before a shard whose copying keeps failing is tried again.
-pub const MOVE_FAILURE_PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
+pub const MOVE_FAILURE_PAUSE_MAX: Duration = Duration::from_mins(5);
 
 /// How long the leader remembers the failed moves of a shard.
-pub const MOVE_FAILURES_KEPT: Duration = Duration::from_secs(6 * 60 * 60);
+pub const MOVE_FAILURES_KEPT: Duration = Duration::from_hours(6);
 
 /// The time allowed for nodes to report a new load or their row counts. For this long, a table with
 /// a new load is not moved, and a new leader does not rebalance.
@@ -414,7 +412,6 @@ pub const TENANT_USAGE_KEPT: Duration = Duration::from_millis(250);
 pub const TENANT_CHANGE_WAIT: Duration = Duration::from_secs(2);
 
 /// Unused, and kept because a release exported it.
-#[doc(hidden)]
 pub const TENANT_CHANGE_LOOK: Duration = Duration::from_millis(20);
 
 /// The fraction of a tenant's rate limit that is split equally among all nodes, even idle ones.
@@ -433,10 +430,10 @@ pub(crate) const SICK_AFTER: Duration = Duration::from_secs(2);
 
 /// The shortest and longest time that a sick node must stay healthy before it is used again. The
 /// time doubles with each relapse, so that a disk that keeps stalling does not keep getting copies.
-pub(crate) const RECOVERED_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
+pub(crate) const RECOVERED_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_mins(1)];
 
 /// How long a node must be well for its relapses to be forgotten.
-pub(crate) const RELAPSES_FORGOTTEN: Duration = Duration::from_secs(300);
+pub(crate) const RELAPSES_FORGOTTEN: Duration = Duration::from_mins(5);
 
 /// The problems that one node may report beside those of its disk and its links.
 pub(crate) const NODE_PROBLEMS_MAX: usize = 8;

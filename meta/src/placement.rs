@@ -94,7 +94,6 @@ fn place_within(
 /// # Errors
 /// [`SchemaError`] if there are too few nodes or shards, or if the nodes lack the usual headroom
 /// and the table could have more.
-#[doc(hidden)]
 pub fn place_with(
     spec: &TableSpec,
     options: &TableOptions,

@@ -20,11 +20,9 @@ pub mod readable;
 pub mod released;
 mod rows;
 pub mod since;
-#[doc(hidden)]
 pub mod tags;
 pub mod version;
 
-#[doc(hidden)]
 pub use frames::sums;
 pub use frames::{batch, frame, views};
 use messages::{attached, node_control};
@@ -33,13 +31,10 @@ pub use messages::{
     maintenance, map, member, moves, quota, rdma, records, recovery, refusal, repository,
     revocation, scrub, snapshot, status, table_options, tenant, traffic, words,
 };
-#[doc(hidden)]
 pub use messages::{bundle, map_update, publish, refusal_code};
 use released::frozen;
-#[doc(hidden)]
 pub use released::{first_version, wire4, wire5, wire6};
 pub use released::{translation, wire1, wire2, wire3};
-#[doc(hidden)]
 pub use rows::{conversion, pooling};
 pub use rows::{
     dense, dtype, engram, init, layout, medium, mix64, numeric, optimizer, quantization, retention,

@@ -10,7 +10,6 @@ pub const FRAME_BODY_BYTES_MAX: u32 = 16 << 20;
 pub const FRAME_KEYS_MAX: u32 = 65_536;
 
 /// The most bytes that a node adds up for one frame of sums. That takes a few milliseconds.
-#[doc(hidden)]
 pub const SUMMED_BYTES_MAX: usize = 64 << 20;
 
 /// The most per-shard groups of keys in one frame: enough to address every shard of a table.
@@ -34,7 +33,6 @@ pub(crate) const TAGS_MAX: usize = 256;
 pub(crate) const MERGE_STEP_BYTES: usize = CONTROL_BODY_BYTES_MAX as usize / 2;
 
 /// The most bytes in the names of a table's columns, which every map of the table carries.
-#[doc(hidden)]
 pub const COLUMN_NAMES_BYTES_MAX: usize = 64 << 10;
 
 /// The most shards of one table.
@@ -188,7 +186,7 @@ pub const SKETCH_BYTES: std::ops::RangeInclusive<u64> = 4096..=1 << 40;
 /// The allowed range of a table's time to live. The minimum is the precision of expiry, and the
 /// maximum of ten years fits a row's timestamp.
 pub const TTL: std::ops::RangeInclusive<std::time::Duration> =
-    std::time::Duration::from_secs(1)..=std::time::Duration::from_secs(3650 * 86_400);
+    std::time::Duration::from_secs(1)..=std::time::Duration::from_hours(3650 * 24);
 
 /// Eviction keeps 1/100 of a table's row limit free, so that pushes seldom wait for it.
 pub const EVICTED_AHEAD_ONE_IN: u64 = 100;
@@ -197,7 +195,6 @@ pub const EVICTED_AHEAD_ONE_IN: u64 = 100;
 pub const EVICTED_AHEAD_ROWS_MAX: u64 = 1 << 18;
 
 /// How often a catch-up is attempted before the copy is rebuilt in full.
-#[doc(hidden)]
 pub const CATCH_UP_TRIES: u32 = 3;
 
 // A full pull answer of the largest rows must be splittable: one row always fits a frame.

@@ -18,7 +18,6 @@ pub const LAYOUT_VERSION: u32 = 1;
 pub const CATALOGUE_VERSION: u32 = 8;
 
 /// The first catalogue format whose records have tagged fields.
-#[doc(hidden)]
 pub const CATALOGUE_VERSION_TAGGED: u32 = 6;
 
 /// The catalogue format of the first cluster version. A record is written in it unless it holds
@@ -35,15 +34,12 @@ pub const CLUSTER_VERSION_FIRST: u32 = 1;
 pub const CLUSTER_VERSION_SECOND: u32 = 2;
 
 /// The third cluster version: wire 5, catalogue 6 and node records 4, which have tagged fields.
-#[doc(hidden)]
 pub const CLUSTER_VERSION_THIRD: u32 = 3;
 
 /// The fourth cluster version: wire 6, catalogue 7, and all else that release 0.6.0 has added.
-#[doc(hidden)]
 pub const CLUSTER_VERSION_FOURTH: u32 = 4;
 
 /// The fifth cluster version: wire 7, catalogue 8, and all else that is newer than release 0.6.0.
-#[doc(hidden)]
 pub const CLUSTER_VERSION_FIFTH: u32 = 5;
 
 /// The cluster versions that this release speaks.

@@ -24,7 +24,6 @@
 mod assertions;
 mod http;
 pub mod node;
-#[doc(hidden)]
 pub mod preflight;
 mod start;
 #[cfg(test)]

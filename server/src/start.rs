@@ -96,10 +96,8 @@ pub struct NodeSettings {
     /// caches that have a disk.
     pub cache_dir: Option<PathBuf>,
     /// The bytes that the node may use beside its pools, if the process has a limit.
-    #[doc(hidden)]
     pub bytes_beside_pools: Option<u64>,
     /// Whether the caller has checked the host already, for all nodes of the process.
-    #[doc(hidden)]
     pub is_host_checked: bool,
 }
 

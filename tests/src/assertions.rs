@@ -10,17 +10,6 @@ macro_rules! assert_contains {
     }};
 }
 
-/// Asserts that a value matches a pattern.
-#[macro_export]
-macro_rules! assert_matches {
-    ($value:expr, $pattern:pat $(if $guard:expr)? $(,)?) => {
-        match $value {
-            $pattern $(if $guard)? => {}
-            ref other => panic!("{other:?} does not match {}", stringify!($pattern $(if $guard)?)),
-        }
-    };
-}
-
 /// Asserts that the time since an `Instant` is in a range of durations.
 #[macro_export]
 macro_rules! assert_elapsed {

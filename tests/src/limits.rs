@@ -5,16 +5,16 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// How long a process may take to print that it is ready.
-pub const READY: Duration = Duration::from_secs(60);
+pub const READY: Duration = Duration::from_mins(1);
 
 /// How long a command may run.
-pub const COMMAND: Duration = Duration::from_secs(120);
+pub const COMMAND: Duration = Duration::from_mins(2);
 
 /// How long any other condition may take to become true.
 pub const SOON: Duration = Duration::from_secs(30);
 
 /// How long a guest may take to boot, run a test's body and power off.
-pub const GUEST: Duration = Duration::from_secs(600);
+pub const GUEST: Duration = Duration::from_mins(10);
 
 /// In a guest, whose CPU is emulated, deadlines and pauses are this many times as long.
 pub const GUEST_SLOWDOWN: u32 = 5;

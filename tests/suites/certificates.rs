@@ -16,7 +16,7 @@ use serde_json::json;
 /// Gives client `ann` a certificate that is over at `end`.
 fn issue_until(trio: &Fleet, end: SystemTime) {
     let (ca, out) = (trio.path("ca"), trio.path("certs/ann"));
-    let begin = end - Duration::from_secs(3600);
+    let begin = end - Duration::from_hours(1);
     issue_between(&ca, Role::Client, "ann", &out, begin, end).expect("a certificate");
 }
 

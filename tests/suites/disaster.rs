@@ -1,5 +1,6 @@
 //! The catalogue loses all its disks, and nodes die and come back.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use mneme_client::ClientError;

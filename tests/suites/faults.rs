@@ -1,5 +1,7 @@
 //! kill -9 and what is there afterwards.
 
+use std::assert_matches;
+
 use mneme_client::ClientError;
 use mneme_proto::frame::PushMode;
 use mneme_tests::files::{Tensor, write_safetensors};

@@ -1,5 +1,6 @@
 //! A client that lives long gets the table and the version that it asked for.
 
+use std::assert_matches;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,7 @@ use mneme_admin::{Export, Publish};
 use mneme_client::{Client, ClientError, PathChoice, PullOptions, PushMode, PushOptions, Refusal};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
-use mneme_tests::{Fleet, assert_contains, assert_matches, wait_until};
+use mneme_tests::{Fleet, assert_contains, wait_until};
 
 use crate::disk::{DIM, SMALL, import};
 

@@ -1,6 +1,7 @@
 //! Hostile input to a running cluster: refused, memory flat, and the next honest caller is
 //! served as if nothing had been (I-12).
 
+use std::assert_matches;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::PathBuf;
 

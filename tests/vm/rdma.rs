@@ -26,7 +26,7 @@ fn client(config: &Path, path: PathChoice, rdma: &str) -> Client {
     let config = ClientConfig {
         path,
         rdma: rdma.parse().expect("a device"),
-        deadline: Duration::from_secs(300),
+        deadline: Duration::from_mins(5),
         connect_timeout: SOON,
         ..ClientConfig::load(config).expect("a client.toml")
     };

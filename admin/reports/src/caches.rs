@@ -221,7 +221,6 @@ pub struct ValuePlace {
 
 impl ValuePlace {
     /// A location as JSON, whose `tier` is `disk` for a value that is only there.
-    #[doc(hidden)]
     #[must_use]
     pub fn json(location: &ValueLocation) -> Value {
         let mut place = serde_json::json!(Self::from(location.clone()));

@@ -121,7 +121,6 @@ pub struct Description {
 }
 
 /// The fields of a [`Description`] that a reader needs, which the cached map has.
-#[doc(hidden)]
 #[derive(Debug, Serialize)]
 pub struct Settings {
     id: u64,

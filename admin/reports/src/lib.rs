@@ -31,11 +31,9 @@ pub use access::{Access, AccessEntry, AccessReason};
 pub use bundles::BundleReport;
 pub use caches::{CacheDescription, CacheLine, ValuePlace};
 pub use copies::Verification;
-#[doc(hidden)]
 pub use description::Settings;
 pub use description::{Description, engram_lines};
 pub use holders::{Views, holders_text, still_held};
-#[doc(hidden)]
 pub use maintenance::time;
 pub use maintenance::{Obstacle, Upkeep};
 pub use problems::NodeProblems;
@@ -44,9 +42,7 @@ pub use remaining::Remaining;
 pub use scrub::Scrub;
 pub use status::{Status, state_word};
 pub use tables::{TableLine, kind_word, list_text};
-#[doc(hidden)]
 pub use tables::{rows_of, tier_word};
 pub use tenants::{TenantLine, tenants_text};
 pub use traffic::{ClientRates, ClientTable, NamedRates, Rates, TableRates, Traffic};
-#[doc(hidden)]
 pub use versions::VersionNotes;

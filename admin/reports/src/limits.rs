@@ -13,5 +13,4 @@ pub const MOVE_GROUPS_SHOWN: usize = 20;
 pub(crate) const REMAINING_LISTED_MAX: usize = 10;
 
 /// How long a description waits for nodes to say when a table was last used.
-#[doc(hidden)]
 pub const LAST_USE_WAIT: Duration = Duration::from_secs(1);

@@ -64,13 +64,11 @@ fn render(mut table: Table) -> String {
 }
 
 /// The items as text, with a separator between them.
-#[doc(hidden)]
 pub fn joined(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
     Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(separator)
 }
 
 /// The items as text, with commas between them. A long list is cut short with "and N more".
-#[doc(hidden)]
 pub fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
     let texts = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
     mneme_files::listed(texts.iter().map(String::as_str))
@@ -82,7 +80,6 @@ pub(crate) fn or_none(value: Option<impl ToString>) -> String {
 }
 
 /// One line for each warning, to be appended to a report's text.
-#[doc(hidden)]
 #[must_use]
 pub fn warning_lines(warnings: &[String]) -> String {
     String::from_iter(warnings.iter().map(|why| format!("\nwarning: {why}")))

@@ -43,7 +43,7 @@ fn main() -> Result<()> {
     let spec = in_memory(dense("rows", ROWS, ROW_BYTES as u32 / 4, Optimizer::None));
     dev.client()
         .create_table(spec)?
-        .seal(Some(Duration::from_secs(60)))?;
+        .seal(Some(Duration::from_mins(1)))?;
     eprintln!("{}", cores::placement());
     println!("| path | rows | Rust, M rows/s | C, M rows/s | C / Rust |\n|---|---|---|---|---|");
     for path in [PathChoice::Local, PathChoice::Tcp] {

@@ -20,7 +20,7 @@ const CREATORS: usize = 4;
 const CREATE: &str = "table create --kind hashed --dtype f32 --dim 1 --deadline 120s";
 
 /// The longest wait for a node.
-const PATIENCE: Duration = Duration::from_secs(600);
+const PATIENCE: Duration = Duration::from_mins(10);
 
 /// How long to keep probing after an event: long enough for all nodes' leases to expire.
 const AFTERMATH: Duration = Duration::from_secs(8);

@@ -12,7 +12,7 @@ pub const TRAFFIC_WAIT: Duration = Duration::from_millis(800);
 pub const OUTAGE_SEARCH: Duration = Duration::from_millis(200);
 
 /// An on-demand console keeps polling the cluster for this long after the last request.
-pub const UNWATCHED_AFTER: Duration = Duration::from_secs(10 * 60);
+pub const UNWATCHED_AFTER: Duration = Duration::from_mins(10);
 
 /// How far back the charts reach, in milliseconds.
 pub const HISTORY_MS: u64 = 5 * 60 * 1000;

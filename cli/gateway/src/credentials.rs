@@ -1,6 +1,5 @@
 //! The password and the certificate, which are read again when their files change.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -94,7 +93,7 @@ impl Credentials {
     }
 
     /// Reloads the files periodically. Existing connections are not affected.
-    pub(crate) async fn follow(self: Arc<Self>) -> Infallible {
+    pub(crate) async fn follow(self: Arc<Self>) -> ! {
         while self.password.is_some() || self.tls.is_some() {
             tokio::time::sleep(RELOAD_EVERY).await;
             let own = Arc::clone(&self);

@@ -54,6 +54,5 @@ mod tables;
 
 pub use keys::Mapping;
 pub use options::{GatewayError, GatewayOptions};
-#[doc(hidden)]
 pub use request::fuzz;
 pub use server::Gateway;

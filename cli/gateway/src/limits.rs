@@ -87,7 +87,7 @@ pub(crate) const DRAIN_MAX: Duration = Duration::from_secs(15);
 
 /// The idle time before TCP sends keep-alive probes. It is below the 4 minutes or more after which
 /// load balancers drop an idle connection.
-pub(crate) const KEEPALIVE_AFTER: Duration = Duration::from_secs(120);
+pub(crate) const KEEPALIVE_AFTER: Duration = Duration::from_mins(2);
 
 /// The most distinct tables that one command or batch may use.
 pub const TABLES_AT_ONCE: usize = 256;

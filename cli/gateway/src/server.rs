@@ -4,7 +4,6 @@
 //! without waking another thread or sharing a cache line with one.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -37,7 +36,7 @@ use crate::tables::{Tables, Target};
 pub struct Gateway {
     address: SocketAddr,
     shared: Arc<Shared>,
-    accepting: JoinHandle<Infallible>,
+    accepting: JoinHandle<!>,
     threads: Vec<thread::JoinHandle<()>>,
 }
 
@@ -172,7 +171,7 @@ fn spawn_acceptor(
     listener: TcpListener,
     workers: Vec<Worker>,
     shared: Arc<Shared>,
-) -> tokio::task::JoinHandle<Infallible> {
+) -> tokio::task::JoinHandle<!> {
     let credentials = Arc::clone(&shared.credentials);
     tokio::spawn(async move {
         tokio::select! {
@@ -183,7 +182,7 @@ fn spawn_acceptor(
 }
 
 /// Gives each connection to the thread that has the fewest.
-async fn accept(listener: TcpListener, workers: Vec<Worker>, shared: Arc<Shared>) -> Infallible {
+async fn accept(listener: TcpListener, workers: Vec<Worker>, shared: Arc<Shared>) -> ! {
     let mut id = 0;
     let mut has_warned = false;
     loop {

@@ -150,7 +150,7 @@ mod tests {
         }
         assert!(clients.iter().all(|(_, have)| *have == Revision(2)));
         assert!(
-            last < Duration::from_secs(600),
+            last < Duration::from_mins(10),
             "the last one has it after {last:?}"
         );
     }

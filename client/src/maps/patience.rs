@@ -1,7 +1,6 @@
 //! The deadline of administrative work whose time grows with the data. A deadline that the caller
 //! has chosen is fixed. The default one moves on for as long as the nodes make progress.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -82,7 +81,7 @@ impl<'a> Patience<'a> {
     }
 
     /// Moves the deadline whenever a node has made progress.
-    async fn watch(&self, node: &Arc<NodeRoute>) -> Infallible {
+    async fn watch(&self, node: &Arc<NodeRoute>) -> ! {
         let link = self.cluster.nodes.to(node);
         let began = clock::now();
         let mut logged = began;

@@ -1,7 +1,6 @@
 //! Loads a new generation (table version) beside the one that is served. Readers see none of it
 //! until it is published as a whole (I-8), which [`super::seal`] does.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -75,7 +74,7 @@ pub struct Loader {
     sending: JoinSet<Result<(), ClientError>>,
     /// Keeps the load from expiring at nodes that get no rows for a long time. It ends when it is
     /// dropped.
-    renewing: JoinSet<Infallible>,
+    renewing: JoinSet<!>,
     replicas: Vec<SealedReplica>,
     over: bool,
 }
@@ -579,11 +578,7 @@ impl Loader {
 
 /// Renews a load at each of its nodes, for ever. A node that hangs delays no other's renewal for
 /// longer than one interval.
-async fn keep_open(
-    table: Table,
-    nodes: Arc<Participants>,
-    generation: TableGeneration,
-) -> Infallible {
+async fn keep_open(table: Table, nodes: Arc<Participants>, generation: TableGeneration) -> ! {
     let request = NodeRequest::Snapshot {
         table: table.id(),
         request: SnapshotRequest::RenewLoad { generation },

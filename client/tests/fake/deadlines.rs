@@ -53,10 +53,10 @@ async fn connecting_to_a_silent_catalogue_ends_at_the_connect_deadline() {
     let address = silent.local_addr().expect("bound").to_string();
     let mut settings = ClientSettings::from(cluster.config());
     settings.config.catalogue = vec![address.parse().expect("an address")];
-    settings.config.connect_timeout = Duration::from_secs(600);
+    settings.config.connect_timeout = Duration::from_mins(10);
     settings.connect_deadline = Some(Duration::from_millis(100));
     let connecting = Client::connect_with_settings(settings);
-    let connected = tokio::time::timeout(Duration::from_secs(60), connecting).await;
+    let connected = tokio::time::timeout(Duration::from_mins(1), connecting).await;
     let error = connected.expect("it ends").expect_err("nobody answers");
     assert_contains!(error, &address);
 }

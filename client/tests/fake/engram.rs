@@ -1,5 +1,6 @@
 //! Engram lookups: which rows are fetched, when, and what happens if they are late.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use mneme_client::{ClientError, Engram, PullOptions, Tokens, Vocabulary, blocking};

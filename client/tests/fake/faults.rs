@@ -1,5 +1,6 @@
 //! Stale maps, silent nodes, lost links, a catalogue that is off.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 

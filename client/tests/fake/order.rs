@@ -1,5 +1,6 @@
 //! Pushes of one key take effect in the order in which they were made; others do not wait.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::time::Duration;
 

@@ -1,5 +1,7 @@
 //! Successful pulls, and invalid pulls that are refused before anything is sent.
 
+use std::assert_matches;
+
 use mneme_client::{ClientError, Missing, PullOptions, PushMode, PushOptions, Status, blocking};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;

@@ -1,5 +1,6 @@
 //! Pushes are merged, numbered and applied once, or fail with an error that says what is in doubt.
 
+use std::assert_matches;
 use std::collections::HashSet;
 
 use mneme_client::{ClientError, Fate, PushMode, PushOptions, PushReport, PushSettings, Values};

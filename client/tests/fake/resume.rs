@@ -1,5 +1,6 @@
 //! A push that has failed names its keys, can be finished exactly once, and is not overtaken.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use mneme_client::{

@@ -1,5 +1,6 @@
 //! Sealed tables: loaded, published, and read in one generation.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use mneme_client::{ClientError, LoadAt, LoadRows, Table};

@@ -87,7 +87,6 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
 }
 
 /// Whether this is how an old kernel, a file system or a sandbox refuses a call that it lacks.
-#[doc(hidden)]
 #[must_use]
 pub const fn is_unsupported(error: Errno) -> bool {
     matches!(
@@ -98,7 +97,6 @@ pub const fn is_unsupported(error: Errno) -> bool {
 
 /// Reserves room for a range of a file, and extends the file to its end. Returns false, and does
 /// neither, where the system cannot.
-#[doc(hidden)]
 pub fn allocate(file: &File, offset: u64, bytes: u64) -> Result<bool, Errno> {
     match retry_on_intr(|| fallocate(file, FallocateFlags::empty(), offset, bytes)) {
         Err(error) if is_unsupported(error) => Ok(false),

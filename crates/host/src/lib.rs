@@ -31,12 +31,10 @@ macro_rules! if_simulated {
 pub mod blocking;
 pub mod clock;
 pub mod disk;
-#[doc(hidden)]
 pub mod progress;
 pub mod random;
 #[cfg(mneme_simulation)]
 pub mod simulated;
-#[doc(hidden)]
 pub mod sort;
 pub mod sync;
 pub mod yielding;
@@ -62,7 +60,6 @@ pub fn variable(name: &str) -> Option<String> {
 }
 
 /// The size in bytes that a file of `/proc` gives in KiB after `label`.
-#[doc(hidden)]
 #[must_use]
 pub fn proc_bytes(path: &str, label: &str) -> Option<u64> {
     let text = std::fs::read_to_string(path).ok()?;
@@ -73,7 +70,6 @@ pub fn proc_bytes(path: &str, label: &str) -> Option<u64> {
 
 /// The value of a constant. A simulation may choose a smaller one by the constant's name, so that a
 /// small cluster runs the code that otherwise only a large one reaches.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! limit {
     ($constant:ident) => {
@@ -81,7 +77,6 @@ macro_rules! limit {
     };
 }
 
-#[doc(hidden)]
 #[inline(always)]
 pub fn named_limit<T: TryFrom<u64>>(_name: &str, value: T) -> T {
     if_simulated!(|host| {
@@ -92,7 +87,6 @@ pub fn named_limit<T: TryFrom<u64>>(_name: &str, value: T) -> T {
 }
 
 /// Tells a simulation that a code path was taken, so that it can check its coverage.
-#[doc(hidden)]
 #[inline(always)]
 pub fn reached(_event: &'static str) {
     if_simulated!(|host| host.reached(_event));

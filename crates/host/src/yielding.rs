@@ -55,7 +55,6 @@ pub fn scope<T>(work: impl FnOnce() -> T) -> T {
 
 /// Like [`scope`]. Set `shares_core` if requests must run on this same core. Work that cannot yield
 /// should then be deferred.
-#[doc(hidden)]
 pub fn scope_sharing<T>(shares_core: bool, work: impl FnOnce() -> T) -> T {
     if_simulated!(|_host| work());
     let outer = SHARES_CORE.replace(shares_core);
@@ -65,7 +64,6 @@ pub fn scope_sharing<T>(shares_core: bool, work: impl FnOnce() -> T) -> T {
 }
 
 /// See [`scope_sharing`].
-#[doc(hidden)]
 #[must_use]
 pub fn shares_core() -> bool {
     SHARES_CORE.get()

@@ -49,17 +49,14 @@ mod mapped {
     pub use crate::pool::huge::SmallPages;
     pub use crate::pool::region;
     pub use crate::pool::{Pool, PoolError, PoolUsage};
-    #[doc(hidden)]
     pub use crate::row_cache::RowCache;
     pub use crate::sealed::file::{FileImage, LoadAs, SealedFileError};
     pub use crate::sealed::{Digests, SealError, SealedBuilder, SealedShard, SealedSpec};
     pub use crate::spec::{PoolSpec, PoolSpecError, parse_size};
-    #[doc(hidden)]
     pub use crate::staged::{StagedReads, StagedShard};
     pub use crate::system::inherited::InheritedWord;
     pub use crate::system::sysfs;
     pub use crate::system::zeroed::ZeroedSlice;
-    #[doc(hidden)]
     pub use crate::{keys::StagedKey, limits::REGION_FILE_BYTES, pool::trial, system::addresses};
 }
 #[cfg(not(loom))]

@@ -25,7 +25,6 @@ pub fn boxed<T>(
 
 /// Makes and boxes a future in a stack frame of its own. Futures take kilobytes, and a caller of
 /// the client may have a small stack.
-#[doc(hidden)]
 #[inline(never)]
 pub fn boxed_from<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
     Box::pin(make())

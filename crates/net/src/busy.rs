@@ -62,7 +62,6 @@ impl BusyPoll {
 
     /// Like [`BusyPoll::begin`], for a caller that polls its socket itself. The polling task stays
     /// asleep, or it would make another thread that drives the runtime give its core away.
-    #[doc(hidden)]
     #[inline]
     pub fn begin_direct(&self) {
         if self.waits.bound_ns > 0 {
@@ -90,7 +89,6 @@ impl BusyPoll {
     }
 
     /// Whether the thread should poll again instead of sleeping.
-    #[doc(hidden)]
     pub fn may_poll(&self) -> bool {
         let now_ns = self.now_ns();
         self.waits.is_short() && self.waits.is_polling(now_ns)
@@ -99,7 +97,6 @@ impl BusyPoll {
     /// If the thread should poll again instead of sleeping, lets other threads run and returns
     /// true. `progress` counts the short pieces of work of its peers, whose sum makes neither the
     /// yield slow nor the wait long.
-    #[doc(hidden)]
     pub fn poll_again(&self, progress: impl Fn() -> u64) -> bool {
         if !self.waits.is_short() {
             return false;
@@ -228,7 +225,7 @@ mod tests {
 
     #[test]
     fn a_direct_wait_polls_without_waking_the_task() {
-        let poll = BusyPoll::new(Duration::from_secs(3600));
+        let poll = BusyPoll::new(Duration::from_hours(1));
         let is_woken = || std::pin::pin!(poll.begun.notified()).enable();
         poll.begin_direct();
         assert!(poll.may_poll() && !is_woken());
@@ -242,7 +239,7 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .build()
             .expect("a runtime");
-        let poll = BusyPoll::new(Duration::from_secs(3600));
+        let poll = BusyPoll::new(Duration::from_hours(1));
         let polling = runtime.spawn(Arc::clone(&poll).run());
         poll.begin();
         runtime.block_on(async {

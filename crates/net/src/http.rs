@@ -7,7 +7,6 @@
 //!
 //! The console has other routes, and uses [`serve`] for its connections.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -66,7 +65,7 @@ pub trait Probe: Send + Sync + 'static {
 #[derive(Debug)]
 pub struct HttpServer {
     addr: SocketAddr,
-    _task: JoinSet<Infallible>,
+    _task: JoinSet<!>,
 }
 
 impl HttpServer {
@@ -130,7 +129,7 @@ pub async fn serve(
     router: Router,
     header_timeout: Duration,
     handshake: impl Fn(TcpStream) -> Handshake,
-) -> Infallible {
+) -> ! {
     let mut tasks = JoinSet::new();
     let mut open = Vec::<(AbortHandle, Activity)>::new();
     loop {

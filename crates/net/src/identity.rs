@@ -155,7 +155,6 @@ impl Reloader {
         self.check_now(current, wall)
     }
 
-    #[doc(hidden)]
     pub fn look(&mut self, current: &Identity, wall: SystemTime) -> Reload {
         self.check_now(current, wall)
     }

@@ -39,7 +39,6 @@ pub mod addr;
 pub mod advertise;
 pub mod background;
 mod backlog;
-#[doc(hidden)]
 pub mod batcher;
 pub mod body;
 mod buffers;
@@ -63,7 +62,6 @@ pub mod limits;
 pub mod link;
 pub mod local;
 pub mod options;
-#[doc(hidden)]
 pub mod pacer;
 pub mod peer;
 mod pieces;
@@ -100,7 +98,6 @@ pub use local::{LocalLink, LocalListener, LocalRequests};
 pub use options::{LinkOptions, udp_refusal};
 pub use peer::{NoLink, PeerLink, TcpPath};
 pub use pieces::ReceivePace;
-#[doc(hidden)]
 pub use pieces::split as split_into_pieces;
 pub use request::Request;
 pub use retry::Breaker;
@@ -109,6 +106,5 @@ pub use semaphore::{FairPermit, FairSemaphore, Party};
 pub use socket::SIMULATED_BIND;
 pub use tls::Expected;
 
-#[doc(hidden)]
 pub use semaphore::{self as places, Place, Places};
 pub use versions::cluster_versions;

@@ -13,7 +13,7 @@ pub const MTU_BYTES_MIN: u16 = 1200;
 
 /// How often a link probes for a larger path MTU. A search during packet loss may end too low, so
 /// it is repeated; each costs a few dozen packets.
-pub const MTU_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+pub const MTU_SEARCH_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Pause before probing again after the path MTU has dropped: long enough for a route to stabilize.
 pub const MTU_SEARCH_AGAIN: Duration = Duration::from_secs(10);
@@ -99,7 +99,6 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 /// A link is closed if its peer acknowledges nothing for this many checks, [`LINKS_TENDED_EVERY`]
 /// apart. With the two checks that first detect the silence, that lasts about two node leases.
 pub(crate) const SILENT_CHECKS_MAX: u32 = 4;
-#[doc(hidden)]
 pub const SILENT_LOOKS_MAX: u32 = SILENT_CHECKS_MAX;
 
 /// [`KEEP_ALIVE`] for the links of nodes and members to the catalogue, which must always be ready.
@@ -196,22 +195,22 @@ pub const RENEWAL_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// A node or catalogue member logs one warning at each of these times before its certificate
 /// expires.
 pub const CERT_WARNINGS: [Duration; 3] = [
-    Duration::from_secs(30 * 86_400),
-    Duration::from_secs(7 * 86_400),
-    Duration::from_secs(86_400),
+    Duration::from_hours(30 * 24),
+    Duration::from_hours(7 * 24),
+    Duration::from_hours(24),
 ];
 
 /// Certificate files are small; anything larger is not read.
 pub const CERT_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Validity of an authority's certificate.
-pub const AUTHORITY_VALIDITY: Duration = Duration::from_secs(3650 * 86_400);
+pub const AUTHORITY_VALIDITY: Duration = Duration::from_hours(3650 * 24);
 
 /// Validity of an issued certificate.
-pub const CERT_VALIDITY: Duration = Duration::from_secs(398 * 86_400);
+pub const CERT_VALIDITY: Duration = Duration::from_hours(398 * 24);
 
 /// A certificate's validity starts this long before it is issued, to allow for clock skew.
-pub const CERT_BACKDATE: Duration = Duration::from_secs(3600);
+pub const CERT_BACKDATE: Duration = Duration::from_hours(1);
 
 const _: () = assert!(MTU_BYTES_MAX as usize * 10 <= 65_507);
 const _: () = assert!(STREAMS_WIDENED_AT < STREAMS_AT_FIRST as usize / 2);
@@ -271,7 +270,6 @@ pub(crate) const TCP_DRAIN_SILENCE: Duration = Duration::from_secs(3);
 pub(crate) const TCP_DIRECT_CALLS_WATCHED: u8 = 8;
 
 /// The largest body that is sent without the runtime. The kernel accepts it in one write.
-#[doc(hidden)]
 pub const TCP_AT_ONCE_BYTES_MAX: usize = 24 << 10;
 
 /// A wait for this many sockets allocates nothing, and an event loop learns of as many at a time.
@@ -325,7 +323,7 @@ pub const TLS_RECORDS_MAX: u64 = 1 << 24;
 
 /// A dialer does not use a TCP connection that was idle for longer. Some NATs and firewalls forget
 /// one after four minutes.
-pub const TCP_IDLE_KEPT: Duration = Duration::from_secs(120);
+pub const TCP_IDLE_KEPT: Duration = Duration::from_mins(2);
 
 /// A link opens no TCP connection for this long after the node or this process has hit a limit on
 /// connections or open files. Each refused attempt costs the node a handshake.
@@ -507,7 +505,7 @@ pub(crate) const RDMA_LISTED_EVERY: Duration = Duration::from_secs(2);
 pub(crate) const RDMA_LISTING_BACKOFF: u32 = 5;
 
 /// The longest such pause. A device whose permissions were fixed is found within it.
-pub(crate) const RDMA_LISTING_PAUSE_MAX: Duration = Duration::from_secs(600);
+pub(crate) const RDMA_LISTING_PAUSE_MAX: Duration = Duration::from_mins(10);
 
 /// The most queue pairs for READs that share a completion queue on a node.
 pub const RDMA_TARGETS_PER_QUEUE: usize = 127;

@@ -194,7 +194,6 @@ fn refusal_to_receive(socket: &socket2::Socket) -> Option<Errno> {
 }
 
 /// What this host refuses to the UDP sockets of a server with so many threads, and the remedy.
-#[doc(hidden)]
 #[must_use]
 pub fn udp_refusal(threads: usize) -> Option<(String, &'static str)> {
     let open = |domain| socket2::Socket::new(domain, Type::DGRAM, Some(Protocol::UDP));

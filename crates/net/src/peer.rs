@@ -188,7 +188,6 @@ impl PeerLink {
     }
 
     /// The error of a call whose deadline has passed after it `waited` this long for the link.
-    #[doc(hidden)]
     #[must_use]
     pub fn still_dialling(&self, waited: Duration) -> NoLink {
         match self.0.expected.role {
@@ -235,7 +234,6 @@ impl PeerLink {
 
     /// Like [`PeerLink::ready_tcp`], but waits for a busy connection or a new one for as long as
     /// connections keep becoming idle. Returns `None` at once if none is open.
-    #[doc(hidden)]
     pub async fn next_tcp(&self, deadline: Instant) -> Option<TcpConnection> {
         let left = || deadline.saturating_duration_since(clock::now());
         let patience = TCP_CONNECTION_WAIT.min(left() / 2);
@@ -256,7 +254,6 @@ impl PeerLink {
     }
 
     /// Whether TCP is neither suspended nor at a limit of connections.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_open_tcp(&self) -> bool {
         let may_grow = |pool: &Arc<TcpLink>| pool.quic().is_closed() || pool.may_grow();
@@ -265,13 +262,11 @@ impl PeerLink {
 
     /// Records that QUIC has answered a request which TCP has not. Calls avoid TCP until it answers
     /// too. If it does not within seconds, it is suspended.
-    #[doc(hidden)]
     pub fn suspect_tcp(&self) {
         self.0.pool.load().iter().for_each(|pool| pool.suspect());
     }
 
     /// Whether calls avoid TCP after [`PeerLink::suspect_tcp`].
-    #[doc(hidden)]
     #[must_use]
     pub fn is_tcp_suspected(&self) -> bool {
         self.0
@@ -282,7 +277,6 @@ impl PeerLink {
     }
 
     /// When the answer to an abandoned call over TCP last came, by `clock::boot_ns`; else 0.
-    #[doc(hidden)]
     #[must_use]
     pub fn tcp_drained_ns(&self) -> u64 {
         let pool = self.0.pool.load();

@@ -212,7 +212,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_second_request_follows_only_a_first_that_fails_or_is_late() {
-        let (now, later) = (Instant::now(), Instant::now() + Duration::from_secs(600));
+        let (now, later) = (Instant::now(), Instant::now() + Duration::from_mins(10));
         let second = |error: Option<u8>| ready(error.map_or("after silence", |_| "after an error"));
         assert_eq!(hedge(ready(Ok("first")), later, second).await, "first");
         assert_eq!(hedge(ready(Err(1)), later, second).await, "after an error");

@@ -47,7 +47,6 @@ pub use read::{Files, Row, read_rows, runs};
 pub use series::{Coverage, surplus};
 pub use store::{Buffers, Mirror, Store, make_directory};
 pub use write::LaneWriter;
-#[doc(hidden)]
 pub use {
     place::{STAGING, kept_unfinished},
     read::survey,

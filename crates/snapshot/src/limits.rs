@@ -51,10 +51,10 @@ pub const CURRENT_ROWS_ONE_IN: u64 = 4;
 pub const EARLIER_FILES_MAX: usize = 32;
 
 /// The age at which `prune` assumes that the writer of an unfinished snapshot has died.
-pub const UNFINISHED_KEPT: Duration = Duration::from_secs(24 * 3600);
+pub const UNFINISHED_KEPT: Duration = Duration::from_hours(24);
 
 /// Like [`UNFINISHED_KEPT`], for a job that publishes a version, which may run for days.
-pub(crate) const STAGING_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
+pub(crate) const STAGING_KEPT: Duration = Duration::from_hours(7 * 24);
 
 /// The threads with which `prune` reads a snapshot that it keeps. Several let reading and hashing
 /// overlap.
@@ -80,7 +80,7 @@ pub(crate) const S3_TURN_BYTES_MIN: u64 = 256 << 10;
 
 /// How long a failing request to S3 is retried. This outlasts a one-minute outage, and is well
 /// below the 15 minutes for which the request's signature is valid.
-pub const S3_RETRIED_FOR: Duration = Duration::from_secs(120);
+pub const S3_RETRIED_FOR: Duration = Duration::from_mins(2);
 
 /// The retry limit for a server that has never answered, whose address is more likely wrong.
 pub(crate) const S3_FIRST_RETRIED_FOR: Duration = Duration::from_secs(10);

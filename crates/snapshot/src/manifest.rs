@@ -101,7 +101,6 @@ pub struct StoredTable {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub erased_ms: Option<u64>,
     /// The tables that its rows were published from.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<Source>,
     /// All shards, in order.
@@ -248,7 +247,6 @@ impl Manifest {
 
     /// As [`Manifest::encode`], for a manifest that is too large for one file. `write` must store
     /// each part.
-    #[doc(hidden)]
     pub fn encode_in_parts<E: From<Error>>(
         &self,
         mut write: impl FnMut(FileId, Vec<u8>) -> Result<(), E>,

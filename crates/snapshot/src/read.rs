@@ -84,7 +84,6 @@ pub struct Row<'a> {
 
 impl Row<'_> {
     /// Converts the row, without what follows it in its record. The error names the key.
-    #[doc(hidden)]
     pub fn converted<'c>(&self, conversion: &'c mut Conversion) -> Result<&'c [u8], String> {
         let row = &self.record[..conversion.from.row_bytes() as usize];
         conversion.convert(row).map_err(|why| match self.id {

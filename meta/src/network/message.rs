@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::{DiskId, MemberId, MemberNode, TypeConfig};
 
-#[doc(hidden)]
 pub use self::Message as Letter;
 
 /// A message from one member to another.
@@ -47,7 +46,6 @@ pub enum Content {
     Election(Option<LogId<MemberId>>),
     /// Asks what is wrong with the recipient, which should have applied the log up to this index.
     /// It is sent only to members that speak cluster version 3.
-    #[doc(hidden)]
     Health(u64),
 }
 
@@ -90,6 +88,5 @@ pub enum Reply {
     /// Answers `Election`: whether this member would vote for the sender.
     Votes(bool),
     /// Answers `Health`.
-    #[doc(hidden)]
     Health(Option<String>),
 }

@@ -49,7 +49,6 @@ pub struct NodeFacts {
     /// The free space on its disk.
     pub free_disk_bytes: u64,
     /// The unclaimed room for the files of caches.
-    #[doc(hidden)]
     pub free_cache_dir_bytes: u64,
     /// What is wrong with its disk.
     pub fault: Option<String>,
@@ -71,20 +70,15 @@ pub struct Observed {
     /// The shards that are not copied for a while because that keeps failing, with the last reason.
     pub failing: BTreeMap<ShardId, String>,
     /// What the nodes have reported of their copies.
-    #[doc(hidden)]
     pub copies: CopyReports,
     /// The shards whose copying has failed `CATCH_UP_TRIES` times.
-    #[doc(hidden)]
     pub retried: BTreeSet<ShardId>,
     /// The nodes that keep failing again before they have their copies back.
-    #[doc(hidden)]
     pub relapsing: BTreeSet<NodeId>,
     /// Whether a node has returned since the primaries were last evened out.
-    #[doc(hidden)]
     pub has_return: bool,
     /// The tables in which a primary has just declined a hand-over, for a scan or a snapshot, and
     /// whether they have done so for too long to wait for them.
-    #[doc(hidden)]
     pub declined: BTreeMap<TableId, bool>,
 }
 

@@ -92,7 +92,6 @@ impl Member {
         }
     }
 
-    #[doc(hidden)]
     pub async fn settle(&self) -> Result<(), String> {
         self.until_ready().await
     }

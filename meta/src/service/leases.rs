@@ -126,12 +126,10 @@ impl Leases {
         self.heard.entry(node).and_modify(|h| h.disk = Some(disk));
     }
 
-    #[doc(hidden)]
     pub fn hear(&mut self, id: NodeId, process: Incarnation, at: Duration, pools: Vec<PoolReport>) {
         self.record_heartbeat(id, process, at, pools);
     }
 
-    #[doc(hidden)]
     pub fn hear_disk(&mut self, node: NodeId, disk: DiskReport) {
         self.record_disk(node, disk);
     }

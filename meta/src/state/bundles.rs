@@ -250,7 +250,6 @@ impl State {
         self.bundles.records.values()
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn bundle(&self, name: &BundleName) -> Option<&BundleRecord> {
         self.bundles.records.get(name)

@@ -40,7 +40,6 @@ impl State {
         found.map(|(index, _)| ShardIndex(index)).collect()
     }
 
-    #[doc(hidden)]
     pub fn stranded(&self, table: &TableRecord) -> Vec<ShardIndex> {
         self.shards_on_dead_nodes(table)
     }

@@ -12,7 +12,6 @@ mod bundles;
 mod caches;
 pub mod command;
 pub mod compact;
-#[doc(hidden)]
 pub mod copy_health;
 mod dead_nodes;
 mod erase;

@@ -73,6 +73,8 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::state::command::Command;
 

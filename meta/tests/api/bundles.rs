@@ -1,6 +1,8 @@
 //! Bundles: edits that race with each other, and commands that must not take a version's tables
 //! (I-16).
 
+use std::assert_matches;
+
 use mneme_meta::state::command::{Command, Outcome};
 use mneme_proto::bundle::{BundleEdit, BundleName, LIVE};
 use mneme_proto::control::TableRef;

@@ -1,5 +1,6 @@
 //! Replicated tables in the state machine: vacancies, promotions, removals, versions and rebuilds.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use mneme_meta::log_store::format::{decode, encode};

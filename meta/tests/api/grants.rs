@@ -1,5 +1,7 @@
 //! Grants: what the state machine keeps of them, and what principals are answered by them (I-13).
 
+use std::assert_matches;
+
 use mneme_meta::limits::GRANTS_MAX;
 use mneme_meta::state::command::{Command, Outcome};
 use mneme_meta::state::events::Since;

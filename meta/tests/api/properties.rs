@@ -3,6 +3,7 @@
 
 // A panic in a step is a failed test.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_meta::state::State;

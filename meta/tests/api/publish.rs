@@ -1,5 +1,7 @@
 //! Publishing: whole or not at all (I-8).
 
+use std::assert_matches;
+
 use mneme_meta::limits::LOADS_OPEN_MAX;
 use mneme_meta::state::command::{Command, Outcome};
 use mneme_meta::state::maintenance::Announcer;

@@ -1,5 +1,7 @@
 //! Rebuilding a catalogue that lost its disks from the nodes' records.
 
+use std::assert_matches;
+
 use mneme_meta::state::State;
 use mneme_meta::state::command::{Command, Outcome};
 use mneme_meta::state::events::Since;

@@ -1,6 +1,7 @@
 //! Retried requests. Callers choose their own request numbers, so a number alone authorises
 //! nothing: a true retry gets the first outcome, and any other request is checked as usual (I-13).
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use mneme_meta::{Catalogue, Member};

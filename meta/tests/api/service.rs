@@ -1,5 +1,6 @@
 //! A member behind real links: what clients and nodes are answered, and what survives.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 

@@ -2,6 +2,7 @@
 
 // A panic in a step is a failed test.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_meta::state::command::{Command, Outcome};

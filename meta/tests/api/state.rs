@@ -1,5 +1,7 @@
 //! The state machine's rules, one by one.
 
+use std::assert_matches;
+
 use mneme_meta::limits::CREATES_KEPT;
 use mneme_meta::state::State;
 use mneme_meta::state::command::{Command, Outcome};

@@ -14,7 +14,6 @@ use crate::limits::BATCH_ITEMS_MAX;
 use crate::views::{bounded, malformed, nothing_left, take, take_bytes, take_many};
 
 /// The kind and the size of an item.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub struct ItemHeader {
@@ -57,7 +56,6 @@ impl ItemHeader {
 }
 
 /// Splits the body of a batch into its headers and what follows them. [`parse`] checks more.
-#[doc(hidden)]
 #[inline]
 #[must_use]
 pub fn headers(body: &[u8]) -> Option<(&[ItemHeader], &[u8])> {
@@ -82,7 +80,6 @@ pub fn encode(items: Vec<Item<Vec<Bytes>>>) -> Vec<Bytes> {
 }
 
 /// The start of a batch's body, for items of these sizes. Their bodies follow it.
-#[doc(hidden)]
 pub fn head(items: impl ExactSizeIterator<Item = Item<usize>>) -> Bytes {
     let mut head = Vec::with_capacity(size_of::<U32>() + items.len() * size_of::<ItemHeader>());
     head.extend((items.len() as u32).to_le_bytes());
@@ -98,7 +95,6 @@ pub fn head(items: impl ExactSizeIterator<Item = Item<usize>>) -> Bytes {
 }
 
 /// The size of the [`head`] of a batch with this many items.
-#[doc(hidden)]
 #[must_use]
 pub const fn head_bytes(items: usize) -> usize {
     size_of::<U32>() + items * size_of::<ItemHeader>()
@@ -108,7 +104,6 @@ pub const fn head_bytes(items: usize) -> usize {
 ///
 /// # Panics
 /// If `body` is shorter than [`head_bytes`].
-#[doc(hidden)]
 #[inline]
 pub fn write_head(items: impl ExactSizeIterator<Item = Item<usize>>, body: &mut [u8]) -> &mut [u8] {
     let (head, rest) = body.split_at_mut(head_bytes(items.len()));
@@ -127,7 +122,6 @@ pub fn write_head(items: impl ExactSizeIterator<Item = Item<usize>>, body: &mut 
 }
 
 /// The bodies of a batch's items, unless it is malformed or has other items than pulls.
-#[doc(hidden)]
 #[inline]
 #[must_use]
 pub fn pulls(body: &[u8]) -> Option<impl ExactSizeIterator<Item = &[u8]>> {

@@ -205,7 +205,6 @@ impl FrameHeader {
     }
 
     /// Records how long the caller still waits, rounded down by at most a sixteenth.
-    #[doc(hidden)]
     pub fn set_time_left(&mut self, left: Duration) {
         let units = (left.as_micros() / 16).clamp(17, 31 << 15) as u32;
         let exponent = units.ilog2() - 4;
@@ -214,7 +213,6 @@ impl FrameHeader {
 
     /// How long the caller was still going to wait when it sent the request, if it has said so.
     /// The largest code stands for any time over 16 s.
-    #[doc(hidden)]
     #[must_use]
     pub const fn time_left(&self) -> Option<Duration> {
         match self.flags as u64 {
@@ -344,7 +342,6 @@ pub const PULL_WITH_STATE: u8 = 1;
 pub const PULL_WITH_SLOTS: u8 = 2;
 /// Set in [`PullHeader::flags`] of a pull of mutable rows: any copy that is recent enough may
 /// answer. Nodes up to wire 4 ignore it, and answer only as primaries.
-#[doc(hidden)]
 pub const PULL_FROM_ANY_COPY: u8 = 4;
 
 /// The slot hint for a key without a row, for a dense row, and for the keys of a refused group.
@@ -372,7 +369,6 @@ pub struct PullHeader {
     pub reserved: [u8; 6],
 }
 
-#[doc(hidden)]
 impl PullHeader {
     /// A map's revision as the header carries it.
     #[inline]
@@ -453,7 +449,6 @@ pub const PUSH_WITH_LR: u8 = 1;
 pub const PUSH_BY_KEY: u8 = 2;
 
 /// Set in [`PushHeader::flags`] of a gradient: its payload describes [sums](crate::sums) of rows.
-#[doc(hidden)]
 pub const PUSH_OF_SUMS: u8 = 4;
 
 /// Start of a `Push` body.
@@ -552,7 +547,6 @@ impl LoadHeader {
     pub const SEVERAL: u8 = 2;
 
     /// Returns what follows the header, if `body` begins a frame of several shards.
-    #[doc(hidden)]
     #[must_use]
     pub fn several(body: &[u8]) -> Option<&[u8]> {
         let (header, rest) = Self::ref_from_prefix(body).ok()?;

@@ -3,6 +3,5 @@
 
 pub mod batch;
 pub mod frame;
-#[doc(hidden)]
 pub mod sums;
 pub mod views;

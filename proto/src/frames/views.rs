@@ -147,7 +147,6 @@ impl<'a> PullView<'a> {
     }
 
     /// Like [`PullView::parse`], for a loop over many pulls that needs no reason for a failure.
-    #[doc(hidden)]
     #[inline(always)]
     #[must_use]
     pub fn parse_quietly(body: &'a [u8]) -> Option<Self> {
@@ -170,7 +169,6 @@ impl<'a> PullView<'a> {
 
 impl<'a> PushView<'a> {
     /// The size of the values of its keys, whether or not they were sent as sums.
-    #[doc(hidden)]
     #[must_use]
     pub const fn values_bytes(&self) -> usize {
         self.keys.len() * self.header.value_bytes.get() as usize

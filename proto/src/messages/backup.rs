@@ -44,12 +44,10 @@ pub struct CatalogueBackup {
     #[serde(default)]
     pub read_only: Vec<String>,
     /// The bundles, with their grants.
-    #[doc(hidden)]
     #[rkyv(with = crate::tags::Bundles)]
     #[serde(default, with = "crate::tags::Bundles")]
     pub bundles: Vec<BundleRecord>,
     /// Whether the primaries stay where they are after a node has returned.
-    #[doc(hidden)]
     #[rkyv(with = crate::tags::KeepsPrimaries)]
     #[serde(default, with = "crate::tags::KeepsPrimaries")]
     pub keeps_primaries: bool,

@@ -35,7 +35,6 @@ use crate::tags;
 use crate::views::{malformed, take};
 
 /// The name of a cache's disk capacity in errors.
-#[doc(hidden)]
 pub const DISK_BYTES: &str = "disk bytes";
 
 /// The SHA-256 of a value's name.
@@ -71,7 +70,6 @@ impl CacheGeometry {
     }
 
     /// The same cache with this disk capacity.
-    #[doc(hidden)]
     #[must_use]
     pub const fn with_disk(self, disk_bytes: u64) -> Self {
         Self { disk_bytes, ..self }
@@ -84,14 +82,12 @@ impl CacheGeometry {
     }
 
     /// Whether cold values are kept on disk.
-    #[doc(hidden)]
     #[must_use]
     pub const fn has_disk(&self) -> bool {
         self.disk_bytes > 0
     }
 
     /// The number of pieces that one shard's file has room for.
-    #[doc(hidden)]
     #[must_use]
     pub const fn shard_blocks(&self) -> u64 {
         self.disk_bytes / self.shards as u64 / self.piece_bytes as u64
@@ -333,7 +329,6 @@ pub struct Located {
     /// The value's pieces in order; empty if the value is longer than the client accepts.
     pub pieces: Vec<u32>,
     /// Whether the value is only on disk. It then has no pieces, and its ticket has ended.
-    #[doc(hidden)]
     #[rkyv(with = tags::ValueOnDisk)]
     pub is_on_disk: bool,
 }

@@ -159,7 +159,6 @@ compiled_once!(encode_map: TableMap);
 
 impl CatalogueRequest {
     /// The request without its optional fields, which is the same at members of all releases.
-    #[doc(hidden)]
     #[must_use]
     pub fn to_required_bytes(&self) -> AlignedVec {
         let (archive, section) = archive(self);

@@ -121,7 +121,6 @@ pub enum ShardStatus {
     Failed(String),
     /// The shard's load is to be given up, unless it was published meanwhile. Before cluster
     /// version 3 nodes report `Failed` instead.
-    #[doc(hidden)]
     Abandoned(#[serde(serialize_with = "crate::since::needs::<6, _, _>")] ()),
 }
 
@@ -214,7 +213,6 @@ pub enum CatalogueRequest {
     ResetTable {
         table: TableRef,
         /// Unless it is 0, the table also gets the option `restoring`, with this `restore_id`.
-        #[doc(hidden)]
         #[rkyv(with = crate::tags::ResetMark)]
         restore_id: u64,
     },
@@ -393,10 +391,8 @@ pub enum CatalogueRequest {
     UpdateMaps(Vec<(TableId, Revision)>),
     /// `Publish` for several tables, all or none, if each has the version that the caller expects.
     /// A table that has its new version already is skipped.
-    #[doc(hidden)]
     PublishAll(Vec<Switch>),
     /// Record something about a version that is being loaded. The answer is `Done`.
-    #[doc(hidden)]
     NoteVersion {
         table: TableId,
         generation: TableGeneration,
@@ -406,20 +402,15 @@ pub enum CatalogueRequest {
         sources: Vec<Source>,
     },
     /// Change a bundle. The answer is `BundleBegun` for a `Begin`, and else `Done`.
-    #[doc(hidden)]
     EditBundle(Box<(BundleName, BundleEdit)>),
     /// Read bundles, or wait for a label to move.
-    #[doc(hidden)]
     ReadBundles(Box<BundleQuery>),
     /// Set whether the primaries are evened out after a node has returned. The answer is
     /// `Maintenance`.
-    #[doc(hidden)]
     EvenPrimaries(bool),
     /// Take a step of an erasure. The answer is `Load` for a `BeginLoad`, and else `Done`.
-    #[doc(hidden)]
     Erase(Box<(TableRef, EraseStep)>),
     /// Ask for the last erasure of a dropped table, by its tenant and name.
-    #[doc(hidden)]
     DroppedErasure(Box<(String, String)>),
 }
 
@@ -590,12 +581,9 @@ pub enum CatalogueResponse {
     /// The answer to `UpdateMaps`, for as many of the first tables as fit, and at least for one.
     MapUpdates(Vec<MapUpdate>),
     /// The answer to `ReadBundles`.
-    #[doc(hidden)]
     Bundles(BundleList),
     /// The number of the version that was begun.
-    #[doc(hidden)]
     BundleBegun(u64),
     /// The `erased_ms` that a new table of that name would take over, or 0.
-    #[doc(hidden)]
     DroppedErasure(u64),
 }

@@ -49,21 +49,17 @@ pub struct NodeHealth {
     /// Other things that an operator must see, each as a [`NodeProblem`]'s cause and text.
     pub problems: Vec<(String, String)>,
     /// The state of its sealed versions.
-    #[doc(hidden)]
     #[rkyv(with = tags::NodeVersions)]
     pub versions: VersionHealth,
     /// A counter that rises while the node fills new dense shards.
-    #[doc(hidden)]
     #[rkyv(with = tags::NodeProgress)]
     pub progress: u64,
     /// The bytes that the files of caches may take on the node; 0 without `--cache-dir`.
-    #[doc(hidden)]
     #[rkyv(with = tags::CacheDirBytes)]
     pub cache_dir_bytes: u64,
 }
 
 /// What only a node knows of its sealed versions.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct VersionHealth {
     /// The damaged files that the node could not repair.
@@ -147,7 +143,6 @@ pub struct TableNotes {
     #[rkyv(with = tags::Staged)]
     pub staged: Option<StagedVersion>,
     /// While the table is being created or reset, a number that changes as its nodes fill shards.
-    #[doc(hidden)]
     #[rkyv(with = tags::TableProgress)]
     pub progress: u64,
 }

@@ -44,7 +44,6 @@ pub struct ViewHolder {
 
 impl ViewHolder {
     /// Moves the `TENANT/` prefixes of `table` and `principal` into the tenant fields.
-    #[doc(hidden)]
     pub fn split_names(&mut self) {
         let take_tenant = |name: &mut String| {
             let (tenant, bare) = name.split_once('/')?;
@@ -75,7 +74,6 @@ impl ViewHolder {
     }
 
     /// The holder as a grantee: `TENANT/NAME` if its tenant is known, or else its bare name.
-    #[doc(hidden)]
     #[must_use]
     pub fn grantee(&self) -> Grantee<'_> {
         let name = &self.principal;

@@ -3,7 +3,6 @@
 
 pub(crate) mod attached;
 pub mod backup;
-#[doc(hidden)]
 pub mod bundle;
 pub mod cache;
 pub mod capacity;
@@ -17,19 +16,16 @@ pub mod holders;
 pub mod lineage;
 pub mod maintenance;
 pub mod map;
-#[doc(hidden)]
 pub mod map_update;
 pub mod member;
 pub mod moves;
 pub(crate) mod node_control;
-#[doc(hidden)]
 pub mod publish;
 pub mod quota;
 pub mod rdma;
 pub mod records;
 pub mod recovery;
 pub mod refusal;
-#[doc(hidden)]
 pub mod refusal_code;
 pub mod repository;
 pub mod revocation;

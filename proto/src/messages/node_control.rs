@@ -186,37 +186,30 @@ pub enum NodeRequest {
     /// Measure the read of one block of a shard that is served from disk.
     TimeDisk { table: TableId, shard: ShardIndex },
     /// End push sessions whose outcomes the client will never ask for.
-    #[doc(hidden)]
     CloseSessions {
         table: TableId,
         sessions: Vec<(ShardIndex, SessionId)>,
     },
     /// Ask whether the node's long-running work is making progress.
-    #[doc(hidden)]
     Progress(()),
     /// Check that the node has room for optimizer state in its copies of a table that has none.
-    #[doc(hidden)]
     CheckStateRoom { table: TableId, state_bytes: u32 },
     /// Ask in which slots of their shards a sealed version of a hashed table has these keys.
-    #[doc(hidden)]
     LocateRows {
         table: TableId,
         generation: TableGeneration,
         keys: Vec<u64>,
     },
     /// Copy rows of the published version into the load `generation`.
-    #[doc(hidden)]
     MergeRows {
         table: TableId,
         generation: TableGeneration,
         step: Box<MergeStep>,
     },
     /// Ask when these tables were last used at this node.
-    #[doc(hidden)]
     LastUse(Vec<TableId>),
     /// Ask which of these keys a published, previous or staged version has. Version 0 stands for
     /// the mutable rows that the first version replaced.
-    #[doc(hidden)]
     FindRows {
         table: TableId,
         generation: TableGeneration,
@@ -306,15 +299,11 @@ pub enum NodeResponse {
     /// The answer to `TimeDisk`: the median read from the disk, and from the page cache.
     DiskTimes { read_ns: u64, cached_read_ns: u64 },
     /// The answer to `Progress`: a number that grows while the node reads or writes rows in bulk.
-    #[doc(hidden)]
     Progress(u64),
     /// The answer to `LocateRows`, with `u64::MAX` for a key that has no row.
-    #[doc(hidden)]
     Slots(Vec<u64>),
     /// The answer to `LastUse`, for the tables that the node has and the principal may read.
-    #[doc(hidden)]
     LastUse(Vec<(TableId, LastUse)>),
     /// The answer to `FindRows`.
-    #[doc(hidden)]
     Found(Box<FoundRows>),
 }

@@ -23,7 +23,6 @@ pub use crate::refusal_code::OUT_OF_SERVICE;
 
 /// Ends the refusals that a handle gets after its table was dropped. A handle names its table by
 /// id, so it never reaches a later table of the same name.
-#[doc(hidden)]
 pub const OPEN_AGAIN: &str = "; a table that was replaced must be opened again";
 
 /// Why a request was refused. A refused request, or refused part of one, changed nothing.
@@ -285,7 +284,6 @@ impl Refusal {
     }
 
     /// `what` must wait until the cluster has `version`.
-    #[doc(hidden)]
     #[must_use]
     pub fn needs_cluster_version(what: &str, version: u32) -> Self {
         let remedy = "upgrade all nodes and members, and run `mneme cluster finalize`";
@@ -339,7 +337,6 @@ impl Refusal {
     }
 
     /// The refusal of a restore or import whose table another command has emptied again.
-    #[doc(hidden)]
     #[must_use]
     pub fn taken_over(spec: &TableSpec) -> Self {
         let why = "another restore, import or reset has taken it over: wait for that to end";

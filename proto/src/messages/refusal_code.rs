@@ -70,7 +70,6 @@ fn codes_in(why: &str, tag: u16) -> impl Iterator<Item = Code> {
 
 impl Refusal {
     /// Whether `code` is a cause of this refusal.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_code(&self, code: Code) -> bool {
         let (why, tag) = match self {

@@ -105,13 +105,11 @@ pub struct TableOptions {
     #[serde(default, with = "crate::tags::Columns")]
     pub columns: Vec<String>,
     /// The notes of the table's versions. Only the catalogue sets them.
-    #[doc(hidden)]
     #[rkyv(with = crate::tags::VersionNotes)]
     #[serde(default, with = "crate::tags::VersionNotes")]
     pub version_notes: BTreeMap<TableGeneration, VersionNote>,
     /// What the initial rows of a dense table were computed from, if that has changed since: the
     /// seed, and the bits of FTRL's learning rate. Only the catalogue sets it.
-    #[doc(hidden)]
     #[rkyv(with = crate::tags::FilledFrom)]
     #[serde(default, with = "crate::tags::FilledFrom")]
     pub filled_from: Option<(RowSeed, Option<u64>)>,
@@ -121,30 +119,25 @@ pub struct TableOptions {
     pub cache_disk_bytes: u64,
     /// The leader's time at the table's last erasure, in milliseconds since 1970, or 0. Each
     /// erasure raises it, whatever the clock does. Only the catalogue sets it.
-    #[doc(hidden)]
     #[rkyv(with = crate::tags::ErasedAt)]
     #[serde(default, with = "crate::tags::ErasedAt")]
     pub erased_ms: u64,
     /// The tables that its versions were made from, the latest last. Only the catalogue sets them.
-    #[doc(hidden)]
     #[rkyv(with = crate::tags::TableSources)]
     #[serde(default, with = "crate::tags::TableSources")]
     pub sources: Vec<Source>,
     /// The most nodes that each copy of a new table with a given number of shards is spread over,
     /// or 0. It is a hint, and is not stored.
-    #[doc(hidden)]
     #[rkyv(with = crate::tags::NodesMax)]
     #[serde(skip)]
     pub nodes_max: u32,
     /// While it is `restoring`: the random number of the last restore or import that has emptied
     /// it, or 0. Two resets can merge into one, so only this shows which job may continue.
-    #[doc(hidden)]
     #[rkyv(with = crate::tags::RestoreId)]
     #[serde(default, with = "crate::tags::RestoreId")]
     pub restore_id: u64,
     /// The catalogue's revision at the table's last reset, or 0. Each reset raises it. Only the
     /// catalogue sets it.
-    #[doc(hidden)]
     #[rkyv(with = crate::tags::ResetAt)]
     #[serde(default, with = "crate::tags::ResetAt")]
     pub reset_at: u64,
@@ -167,7 +160,6 @@ impl TableOptions {
     /// The name under which `SetTable` changes [`TableOptions::restoring`].
     pub const RESTORING: &str = "restoring";
     /// Makes a `SetTable` fail if the table has another `restore_id`. It needs cluster version 5.
-    #[doc(hidden)]
     pub const IF_RESTORE_ID: &str = "if_restore_id";
     /// The name under which `SetTable` changes [`TableOptions::padded`].
     pub const PADDED: &str = "padded";
@@ -179,7 +171,6 @@ impl TableOptions {
     pub const MIN_REPLICAS: &str = "min_replicas";
 
     /// The name of [`TableOptions::nodes`] in errors.
-    #[doc(hidden)]
     pub const NODES: &str = "nodes";
 
     /// The name under which `SetTable` changes the table's tier. Its rows move there.
@@ -209,7 +200,6 @@ impl TableOptions {
     }
 
     /// Whether an option of `SetTable` needs cluster version 4.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_of_fourth_version((name, value): &(String, String)) -> bool {
         name == Self::SIGNED_KEYS
@@ -218,7 +208,6 @@ impl TableOptions {
     }
 
     /// Whether an option of `SetTable` needs cluster version 5.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_of_fifth_version((name, _): &(String, String)) -> bool {
         name == Self::IF_RESTORE_ID
@@ -260,7 +249,6 @@ impl TableOptions {
     ///
     /// # Errors
     /// [`SchemaError`].
-    #[doc(hidden)]
     pub fn check_meaning(&self, spec: &TableSpec) -> Result<(), SchemaError> {
         if self.signed_keys && (spec.kind, spec.key_type) != (TableKind::Hashed, KeyType::U64) {
             let why = "it is for hashed tables with integer keys";
@@ -414,7 +402,6 @@ pub struct ReplacedTable {
     /// The mutable table's kind. A sealed version of a dense table may have another number of rows.
     pub kind: TableKind,
     /// Whether it was marked as incomplete. A rollback marks it again.
-    #[doc(hidden)]
     #[rkyv(with = crate::tags::ReplacedMark)]
     #[serde(default, with = "crate::tags::ReplacedMark")]
     pub was_marked: bool,

@@ -189,7 +189,6 @@ pub struct ClientTraffic {
 
 /// For how long a table has not been used. A node knows nothing of the time before it started or
 /// got the table, so that counts as a pull and a push.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct LastUse {
     /// The time since the last pull, on any path.

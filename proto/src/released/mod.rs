@@ -21,18 +21,14 @@
 //! Raise `WIRE_VERSION_RELEASED` in `tests/api/golden/mod.rs`. Then
 //! `MNEME_BLESS=1 cargo test -p mneme-proto --test api golden` writes `golden/*_vN.bin`.
 
-#[doc(hidden)]
 pub mod first_version;
 pub(crate) mod frozen;
 pub mod translation;
 pub mod wire1;
 pub mod wire2;
 pub mod wire3;
-#[doc(hidden)]
 pub mod wire4;
-#[doc(hidden)]
 pub mod wire5;
-#[doc(hidden)]
 pub mod wire6;
 
 use crate::translation::Translation;

@@ -45,7 +45,6 @@ pub struct Conversion {
 
 impl RowSchema {
     /// Whether rows of both schemas are stored alike, whatever their planes are called.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_stored_like(&self, other: &Self) -> bool {
         let [own, others] = [self, other].map(|of| of.planes.iter().map(|p| (p.dtype, p.width)));
@@ -54,7 +53,6 @@ impl RowSchema {
 
     /// The rows with a NaN or an infinity among `records`, each of which has `stride` bytes and
     /// begins with a row.
-    #[doc(hidden)]
     #[must_use]
     pub fn non_finite_rows(&self, records: &[u8], stride: usize) -> u64 {
         let whole = self.dtype().filter(|_| stride == self.row_bytes() as usize);

@@ -56,7 +56,6 @@ impl DenseLayout {
     }
 
     /// The shard that has `row`, if the table has that many rows.
-    #[doc(hidden)]
     #[must_use]
     pub const fn shard_of(&self, row: u64) -> u32 {
         (row >> self.block_shift) as u32 & (self.shards - 1)

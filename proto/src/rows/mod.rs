@@ -1,7 +1,6 @@
 //! What a table's rows are: schemas, number formats, optimizers' options, and the arithmetic that
 //! places and converts rows. Nothing here knows a frame or a message.
 
-#[doc(hidden)]
 pub mod conversion;
 pub mod dense;
 pub mod dtype;
@@ -13,7 +12,6 @@ pub mod medium;
 pub mod mix64;
 pub mod numeric;
 pub mod optimizer;
-#[doc(hidden)]
 pub mod pooling;
 pub mod quantization;
 pub mod retention;

@@ -34,7 +34,7 @@ pub enum Eviction {
 ///
 /// let retention = Retention::default()
 ///     .with_admit_after(3)
-///     .with_ttl(Duration::from_secs(7 * 86_400))
+///     .with_ttl(Duration::from_hours(7 * 24))
 ///     .with_eviction(Eviction::Lru);
 /// assert!(retention.removes_rows());
 /// ```

@@ -101,7 +101,6 @@ impl RowSchema {
     }
 
     /// Checks planes that come from a file.
-    #[doc(hidden)]
     pub fn validate(&self) -> Result<(), SchemaError> {
         let planes = &self.planes;
         if planes.is_empty() || planes.len() > PLANES_MAX {
@@ -454,7 +453,6 @@ impl TableSpec {
     ///
     /// # Errors
     /// [`SchemaError`] if the table has another one, or can get this one only when it is created.
-    #[doc(hidden)]
     pub fn with_optimizer_of(&self, options: &[(String, String)]) -> Result<Self, SchemaError> {
         let mut spec = self.clone();
         let Some((_, word)) = options.iter().rfind(|(name, _)| name == Optimizer::OPTION) else {

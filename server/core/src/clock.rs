@@ -58,7 +58,6 @@ impl Lease {
     }
 
     /// When the latest renewal that has taken effect was sent; 0 before the first.
-    #[doc(hidden)]
     pub fn renewed_ms(&self) -> u64 {
         let until_ms = self.until_ms.load(Ordering::Acquire);
         until_ms.saturating_sub(NODE_LEASE_HELD.as_millis() as u64)
@@ -102,7 +101,6 @@ pub struct Moment {
     /// Whether mutable shards may be served.
     pub lease_live: bool,
     /// When the latest renewal of the lease was sent; 0 before the first.
-    #[doc(hidden)]
     pub renewed_ms: u64,
 }
 

@@ -75,7 +75,6 @@ impl Atomic<u64> for Striped {
 }
 
 /// Locks `mutex`, even if it is poisoned, and records any wait for [`take_waits`].
-#[doc(hidden)]
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     if let Ok(free) = mutex.try_lock() {
         return free;

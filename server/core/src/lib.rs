@@ -44,12 +44,10 @@
 #[macro_use]
 #[path = "../../../tests/src/assertions.rs"]
 mod assertions;
-#[doc(hidden)]
 pub mod bulk;
 pub mod caches;
 pub mod clock;
 pub mod contention;
-#[doc(hidden)]
 pub mod disk_health;
 pub mod engine;
 mod gate;
@@ -57,19 +55,14 @@ pub mod limits;
 pub mod log;
 pub mod metrics;
 pub mod optimizer;
-#[doc(hidden)]
 pub mod parallel;
 pub mod pools;
 pub mod replica;
-#[doc(hidden)]
 pub mod resources;
-#[doc(hidden)]
 pub mod senders;
-#[doc(hidden)]
 pub mod service;
 pub mod shard;
 pub mod sharing;
-#[doc(hidden)]
 pub mod snapshots;
 pub mod tables;
 #[cfg(test)]

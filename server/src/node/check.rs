@@ -1,7 +1,6 @@
 //! Verifying the data directory of a stopped node: every record, sealed file, checkpoint and log
 //! entry. It changes no file, and needs no catalogue.
 
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::path::Path;
 
@@ -177,7 +176,7 @@ impl DirectoryCheck {
                 shard,
             };
             let checked = check_version(&file.path, cluster, id, file.digest, &|_| Ok(()));
-            Ok::<_, Infallible>((shard, checked))
+            Ok::<_, !>((shard, checked))
         });
         for (shard, result) in results {
             if let Err(error) = result {

@@ -1,5 +1,7 @@
 //! Grants at a node: each kind of frame, and what happens when a grant comes or goes (I-13).
 
+use std::assert_matches;
+
 use mneme_net::Role;
 use mneme_proto::control::NodeRequest;
 use mneme_proto::frame::{Missing, PushMode, Status};

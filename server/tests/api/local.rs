@@ -1,6 +1,7 @@
 //! Clients on the node's host: the same answers through a socket of their own, regions read in
 //! place, and what becomes of these when the node drops them.
 
+use std::assert_matches;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,7 @@
 //! A whole node over real links, beside a scripted catalogue.
 
+use std::assert_matches;
+
 use mneme_net::Role;
 use mneme_proto::control::{Held, HeldShard, NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameKind, Missing, PushMode, Status};

@@ -1,5 +1,7 @@
 //! Frames of pulls over TCP, which a serving thread answers in one pass.
 
+use std::assert_matches;
+
 use mneme_proto::batch;
 use mneme_proto::frame::{FrameKind, Missing, PulledView, PushMode, Status};
 use mneme_proto::ids::{Epoch, NodeId, TableGeneration};

@@ -43,11 +43,7 @@ fn two_trainers(options: &[&str]) -> (Fleet, [Mneme; 3]) {
     let admin = dev.mneme();
     let [red, blue] = ["red", "blue"].map(|tenant| {
         admin.ok(&["tenant", "create", tenant]);
-        let config = issue(
-            &dev,
-            &format!("{tenant}/trainer"),
-            Duration::from_secs(3600),
-        );
+        let config = issue(&dev, &format!("{tenant}/trainer"), Duration::from_hours(1));
         Mneme::on(config).in_folder(dev.folder())
     });
     (dev, [admin, red, blue])
@@ -280,7 +276,7 @@ fn a_view_is_invalid_once_its_access_has_ended() {
     for grantee in ["red/trainer", "blue/trainer", "ann", "short", "renewed"] {
         admin.ok(&["grant", "t", grantee, "read"]);
     }
-    let (long, short) = (Duration::from_secs(3600), Duration::from_secs(4));
+    let (long, short) = (Duration::from_hours(1), Duration::from_secs(4));
     // Each view outlives its client.
     let view = |name: &str, lasts| {
         let client = mneme_tests::connect(&issue(&dev, name, lasts));

@@ -1,5 +1,7 @@
 //! Batches of any size, buffers of the wrong size, and bits that must not change.
 
+use std::assert_matches;
+
 use mneme_client::{ClientError, PullOptions, PushOptions};
 use mneme_proto::frame::{Missing, PushMode};
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableSpec};

@@ -1,5 +1,7 @@
 //! Pulls of keys that have no row.
 
+use std::assert_matches;
+
 use mneme_client::{ClientError, PullOptions};
 use mneme_proto::frame::{Missing, PushMode, Status};
 use mneme_proto::refusal::Refusal;

@@ -1,5 +1,6 @@
 //! One blocking client under many threads and short deadlines, at nodes that pause and restart.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::{Client, Table};

@@ -1,5 +1,7 @@
 //! Hosts with the cards of real ones: several of them, some leading nowhere, some being removed.
 
+use std::assert_matches;
+
 use mneme_client::blocking::Client;
 use mneme_client::{ClientConfig, CreateOptions, Optimizer, PathChoice, PullOptions, Rdma};
 use mneme_net::limits::{RDMA_CREDITS, RDMA_RECEIVE_SLOTS, RDMA_TARGETS_PER_QUEUE};

@@ -1,5 +1,6 @@
 //! Pulls into device memory. The CPU would fault on its addresses, so only a card can fill it.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};

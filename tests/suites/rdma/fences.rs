@@ -1,6 +1,8 @@
 //! A network card checks no header and no grant. These tests cover the fences that keep its READs
 //! away from rows that the client must not read.
 
+use std::assert_matches;
+
 use mneme_client::blocking::Client;
 use mneme_client::{
     ClientError, Level, Missing, Optimizer, PathChoice, Refusal, ShardIndex, TableSpec,

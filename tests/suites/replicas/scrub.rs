@@ -194,7 +194,7 @@ fn the_background_scrub_checks_overdue_files_after_a_restart() {
             total(&fleet.nodes[0].metrics(), metric) == 1.0
         });
     };
-    let long_ago = SystemTime::now() - Duration::from_secs(8 * 86_400);
+    let long_ago = SystemTime::now() - Duration::from_hours(8 * 24);
     File::open(&file).unwrap().set_modified(long_ago).unwrap();
     fleet.restart(0).line("ready");
     wait_for_one(&fleet, "mneme_scrub_files_total");

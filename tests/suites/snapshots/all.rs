@@ -1,5 +1,6 @@
 //! Snapshots of all tables, their pruning, and the ages that the catalogue records.
 
+use std::assert_matches;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::Duration;

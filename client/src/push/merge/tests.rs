@@ -1,5 +1,6 @@
 //! Tests the merging of pushes against a simple model.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use mneme_proto::schema::{Dtype, Plane, RowSchema, TableKind};

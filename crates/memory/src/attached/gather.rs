@@ -120,7 +120,6 @@ pub fn gather<P: BatchKeys + ?Sized>(
 }
 
 /// [`gather`] for one key of a shard, which needs no prefetching. Returns its status.
-#[doc(hidden)]
 #[inline]
 pub fn gather_one(shard: &Attached, key: u64, out: &mut [u8]) -> u8 {
     #[inline(always)]
@@ -153,7 +152,6 @@ pub fn gather_one(shard: &Attached, key: u64, out: &mut [u8]) -> u8 {
 /// Gives `take` the rows of a sealed dense table where they lie, if all of them are mapped. Each
 /// place is a shard index and a local row. Unless it returns true, the caller must discard what
 /// `take` has made of the rows.
-#[doc(hidden)]
 #[inline]
 pub fn lend(
     shards: &[Option<Attached>],

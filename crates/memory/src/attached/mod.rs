@@ -24,7 +24,6 @@ use std::sync::atomic::{Ordering, fence};
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 
 pub use gather::{BatchKeys, Gathered, UNSETTLED, gather};
-#[doc(hidden)]
 pub use gather::{BatchKeys as Places, gather_one, lend};
 
 use crate::device::{SharedDevice, SharedEntry};

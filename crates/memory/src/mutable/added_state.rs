@@ -76,7 +76,6 @@ impl AddedState {
 
 impl MutableWriter {
     /// Prepares to give each row the non-empty state `initial`. No memory is allocated yet.
-    #[doc(hidden)]
     #[must_use]
     pub fn new_state(&self, region: RegionId, initial: Vec<u8>) -> AddedState {
         let fixed = (self.shared.kind != MutableKind::Hashed).then_some(self.slots);
@@ -94,7 +93,6 @@ impl MutableWriter {
     ///
     /// # Errors
     /// As [`AddedState::reserve`]. The store is unchanged then.
-    #[doc(hidden)]
     pub fn add_state(&mut self, mut added: AddedState) -> Result<(), PoolError> {
         added.slots = self.slots;
         while added.fill_next()? {}

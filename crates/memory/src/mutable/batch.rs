@@ -169,7 +169,6 @@ impl MutableWriter {
     ///
     /// # Panics
     /// If a slot is not this shard's.
-    #[doc(hidden)]
     pub fn read_records(&self, slots: &[Option<Slot>], ahead: usize, records: &mut [u8]) -> bool {
         let all = self.all_slots();
         let (state_at, record_bytes) = all.record();
@@ -196,7 +195,6 @@ impl MutableWriter {
     ///
     /// # Panics
     /// Unless there is one record for each key.
-    #[doc(hidden)]
     pub fn overwrite(
         &mut self,
         keys: &[u64],

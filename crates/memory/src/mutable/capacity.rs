@@ -139,7 +139,6 @@ impl MutableWriter {
         Ok(self.index.is_growing())
     }
 
-    #[doc(hidden)]
     pub fn settle(&mut self, steps: u32) -> Result<bool, PoolError> {
         self.advance_growth(steps)
     }

@@ -17,7 +17,6 @@ use std::sync::atomic::AtomicU64;
 
 use mneme_proto::ids::{ClusterId, Epoch, Generation, RegionId, ShardId};
 
-#[doc(hidden)]
 pub use added_state::AddedState;
 pub use reader::{BatchOutcome, Gone, MutableReader, ReadError};
 pub(crate) use reader::{check_buffers, status_byte};

@@ -9,7 +9,6 @@ pub(crate) mod huge;
 mod machine;
 pub mod region;
 pub(crate) mod span;
-#[doc(hidden)]
 pub mod trial;
 
 use std::fmt::Debug;
@@ -336,7 +335,6 @@ impl Pool {
     }
 
     /// Whether the pool's free bytes are ordinary memory, which could serve another purpose.
-    #[doc(hidden)]
     #[must_use]
     pub const fn is_ordinary(&self) -> bool {
         self.spec.folder.is_none() && self.spec.device.is_none() && !self.spec.huge
@@ -345,7 +343,6 @@ impl Pool {
     /// Lends half of the free bytes, up to `most`, to `borrow`, unless the current loan is at least
     /// half that size. Lent bytes still count as free: the result of `borrow` is dropped before
     /// they are allocated to anything else.
-    #[doc(hidden)]
     pub fn lend<T: Debug + Send + 'static>(&self, most: u64, borrow: impl FnOnce(u64) -> T) {
         let mut loan = lock(&self.loan);
         let bytes = most.min(self.free_bytes() / 2);

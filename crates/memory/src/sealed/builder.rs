@@ -54,7 +54,6 @@ impl SealedBuilder {
 
     /// As [`SealedBuilder::new`], but ordinary memory is populated only as rows arrive. Files,
     /// devices and reserved huge pages can run out, so they are populated at once.
-    #[doc(hidden)]
     pub fn reserving(pool: &Arc<Pool>, spec: &SealedSpec) -> Result<Self, PoolError> {
         let is_ordinary =
             pool.folder().is_none() && pool.device().is_none() && pool.page_bytes() < EXTENT_BYTES;
@@ -64,7 +63,6 @@ impl SealedBuilder {
 
     /// Writes the rows to a file with the temporary name `path` as they arrive, if the disk
     /// allows it. [`SealedShard::save`] completes and renames the file.
-    #[doc(hidden)]
     pub fn write_early(&mut self, path: &Path, shared: &Arc<SharedDisk>) {
         self.intake = Intake::with_file(self.inner.content(), path, shared);
     }

@@ -205,7 +205,6 @@ impl FileImage {
 
     /// Checks the memory behind the `bytes` at `offset` that [`FileImage::piece`] has just
     /// returned. For the first piece of a chunk, the whole chunk is checked.
-    #[doc(hidden)]
     pub fn is_intact(&self, shard: &SealedShard, offset: u64, bytes: usize) -> bool {
         let at = match offset.checked_sub(self.head.len() as u64) {
             Some(at) if at >= self.slab_bytes => return !lock(&self.ids).is_damaged,
@@ -275,7 +274,6 @@ impl SealedShard {
     }
 
     /// The image of the shard's file. Nothing is verified.
-    #[doc(hidden)]
     #[must_use]
     pub fn image(&self) -> FileImage {
         let inner = &*self.inner;

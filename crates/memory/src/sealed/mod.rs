@@ -243,7 +243,6 @@ impl SealedShard {
     }
 
     /// Whether the rows have their room on the disk already, before the shard is saved.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_file(&self) -> bool {
         self.disk().is_some() || lock(&self.inner.early_file).is_some()
@@ -286,7 +285,6 @@ impl SealedShard {
     }
 
     /// Returns up to `most` bytes of rows that have no huge pages yet, each part only once.
-    #[doc(hidden)]
     #[must_use]
     pub fn small_pages(&self, most: u64) -> Option<crate::SmallPages> {
         self.inner.slab.small_pages(most)

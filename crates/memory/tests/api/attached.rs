@@ -1,5 +1,6 @@
 //! Regions mapped a second time, read-only, against the owner's own mapping.
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,6 +1,7 @@
 //! Pools whose regions are files: what a later process finds, takes over, reports and removes.
 
 use std::any::Any;
+use std::assert_matches;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,6 @@
 //! The mutable store against a plain map, under readers, at limits.
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};

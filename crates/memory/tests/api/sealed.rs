@@ -1,5 +1,6 @@
 //! The sealed store: loading in any order, refusals, reads, digests and files.
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::Arc;
 

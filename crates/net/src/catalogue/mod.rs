@@ -37,7 +37,6 @@ use crate::link::{Answer, Link};
 use crate::retry::{exponential, jittered};
 use route::Route;
 
-#[doc(hidden)]
 pub use maps::MapFetcher;
 
 /// Why a request to the catalogue failed.
@@ -145,7 +144,6 @@ impl CatalogueLink {
     }
 
     /// Keeps a link open to every member, until the future is dropped.
-    #[doc(hidden)]
     pub async fn keep_links(self) {
         let members = &self.inner.members;
         loop {
@@ -160,13 +158,11 @@ impl CatalogueLink {
     /// Signals that a call needs an update from the catalogue. The callers of
     /// [`CatalogueLink::ask_at_leisure`] then end their pauses, and check that their member is
     /// alive.
-    #[doc(hidden)]
     pub fn hurry(&self) {
         self.inner.hurried.notify_waiters();
     }
 
     /// Whether the member in use lacks the requests of wire 5.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_older(&self) -> bool {
         self.inner.is_older.load(Ordering::Relaxed)

@@ -223,7 +223,6 @@ impl Endpoint {
 
     /// Runs the handshakes and the links of clients on `runtime` from now on, so that those of
     /// nodes and members do not queue behind them.
-    #[doc(hidden)]
     pub fn serve_clients_on(&self, runtime: Handle) {
         if let Some(serving) = &self.0.serving {
             serving.client_runtime.get_or_init(|| runtime);

@@ -28,7 +28,6 @@ pub struct DeviceChoice {
     /// The key of the InfiniBand partition, with or without its membership bit.
     pub partition_key: Option<u16>,
     /// A stand-in to load in the place of libibverbs, for tests with several hosts in one process.
-    #[doc(hidden)]
     pub library: Option<PathBuf>,
 }
 
@@ -41,7 +40,6 @@ impl DeviceChoice {
     }
 
     /// The names that none of these devices or ports has, joined by `+`.
-    #[doc(hidden)]
     pub fn unknown_names<'a>(&self, known: impl Iterator<Item = &'a str>) -> Option<String> {
         let known = Vec::from_iter(known.filter_map(|name| name.split(',').next()));
         let names = self.name.as_deref()?.split('+');

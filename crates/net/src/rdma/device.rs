@@ -151,7 +151,6 @@ impl Device {
     }
 
     /// The distance to the nearest GPU whose memory has been registered with it. Less is nearer.
-    #[doc(hidden)]
     #[must_use]
     pub fn gpu_distance(&self) -> u32 {
         self.0.gpu_distance.load(Ordering::Relaxed)
@@ -162,7 +161,6 @@ impl Device {
     }
 
     /// Records that it has refused a GPU's memory which another card has accepted.
-    #[doc(hidden)]
     pub fn note_refusal(&self) {
         let (distance, order) = (&self.0.gpu_distance, Ordering::Relaxed);
         // A card that is known to be near another GPU keeps its rank.

@@ -68,7 +68,6 @@ pub(super) const REACH: &str = "reach its peer";
 
 impl RdmaError {
     /// Whether the failure is of one route, and not a lack of queue pairs or memory.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_of_route(&self) -> bool {
         matches!(self, Self::Port(_) | Self::Verb { what: REACH, .. })

@@ -472,7 +472,6 @@ pub struct IncomingFrame {
     /// The request's body.
     pub body: Bytes,
     /// The time that the request's caller has allowed it, if it has said so.
-    #[doc(hidden)]
     pub time_left: Option<Duration>,
     request: u64,
     /// The version of the request, and so of its answer.

@@ -257,7 +257,6 @@ impl Landing {
     }
 
     /// A buffer in device memory. No reader can write it before [`Landing::add`].
-    #[doc(hidden)]
     #[must_use]
     pub fn in_device(memory: DeviceMemory) -> Self {
         Self::unregistered(memory.memory, memory.access)
@@ -273,21 +272,18 @@ impl Landing {
     }
 
     /// The buffer's size.
-    #[doc(hidden)]
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.memory.extent.0.len()
     }
 
     /// Whether it is device memory.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_on_device(&self) -> bool {
         self.access != Access::Local
     }
 
     /// The distance of a device from the buffer's GPU; `None` if it cannot write the buffer.
-    #[doc(hidden)]
     #[must_use]
     pub fn distance(&self, device: &Device) -> Option<u32> {
         let regions = read_lock(&self.regions);
@@ -299,7 +295,6 @@ impl Landing {
     ///
     /// # Errors
     /// [`RdmaError::NoGpu`] if no card's distance from that address is known.
-    #[doc(hidden)]
     pub fn set_gpu(&self, address: &str) -> Result<(), RdmaError> {
         let unknown = || RdmaError::NoGpu(address.into());
         // CUDA writes capitals, and `nvidia-smi` a domain of eight digits.

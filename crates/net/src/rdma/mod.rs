@@ -40,7 +40,6 @@ mod survey;
 #[cfg(feature = "rdma")]
 mod verbs;
 
-#[doc(hidden)]
 pub use channel::fuzz_segments;
 pub use choice::DeviceChoice;
 pub use device::{Device, Domain};
@@ -55,5 +54,4 @@ pub use reader::{Destination, Read, ReadPair, Reader};
 pub use routes::{Route, current_cpu, next_routes, port_toward, routes};
 pub use survey::{Gid, GidKind, PortFacts};
 #[cfg(feature = "ibverbs")]
-#[doc(hidden)]
 pub use verbs::loopback::send_to_itself;

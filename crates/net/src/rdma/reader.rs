@@ -224,7 +224,6 @@ impl Reader {
     ///
     /// # Panics
     /// If a position is outside the destination.
-    #[doc(hidden)]
     pub async fn read_to_device(
         sources: &[(&ReadPair, &[Read])],
         (landing, first): (&Landing, usize),

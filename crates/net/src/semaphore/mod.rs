@@ -38,7 +38,6 @@ impl Party {
     }
 }
 
-#[doc(hidden)]
 pub use self::FairSemaphore as Places;
 
 /// A semaphore whose permits are shared fairly among parties. Clones share the permits.
@@ -60,7 +59,6 @@ struct Waiting {
     turn: oneshot::Sender<FairPermit>,
 }
 
-#[doc(hidden)]
 pub use self::FairPermit as Place;
 
 /// A permit. Dropping it releases it.
@@ -96,7 +94,6 @@ impl FairSemaphore {
         lock(&self.0).shares.has_capacity(parties)
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn has_room(&self, parties: &[Party]) -> bool {
         self.has_capacity(parties)

@@ -33,17 +33,13 @@ use std::str::FromStr;
 use mneme_proto::map::{Medium, PathCost};
 use mneme_proto::schema::SchemaError;
 
-#[doc(hidden)]
 pub use fuzz::fuzz_records;
-#[doc(hidden)]
 pub use link::BufferedAnswer;
 pub use link::{SentCall, TcpConnection, TcpLink};
 pub use listener::TcpListener;
-#[doc(hidden)]
 pub use requests::{SmallBuffer, SmallOutcome, SmallRequest};
 pub use requests::{TcpArrival, TcpBuffers, TcpRequests};
 pub use tickets::TcpTickets;
-#[doc(hidden)]
 pub use wait::{Watcher, readable};
 
 /// What a node or a client allows over TCP. Two ends use the lesser of their modes.

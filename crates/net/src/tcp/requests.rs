@@ -220,7 +220,6 @@ impl TcpRequests {
     }
 
     /// The time that the current request's caller has allowed it, if it has said so.
-    #[doc(hidden)]
     #[must_use]
     pub const fn time_left(&self) -> Option<Duration> {
         self.time_left
@@ -228,7 +227,6 @@ impl TcpRequests {
 
     /// How long ago the current request reached this host. Under overload, requests queue in the
     /// kernel.
-    #[doc(hidden)]
     #[must_use]
     pub fn queued(&self) -> Duration {
         let since = |arrived| clock::wall().duration_since(arrived).ok();
@@ -267,7 +265,6 @@ impl TcpRequests {
     ///
     /// # Errors
     /// [`NetError::Closed`]. The connection is then of no further use.
-    #[doc(hidden)]
     pub fn answer_small(
         &mut self,
         buffer: &SmallBuffer,
@@ -331,7 +328,6 @@ impl TcpRequests {
     ///
     /// # Errors
     /// As [`TcpRequests::answer`].
-    #[doc(hidden)]
     pub async fn send_rest(&mut self, rest: &[u8]) -> Result<(), NetError> {
         let mut rest = [IoSlice::new(rest)];
         let sending = self.stream.socket.send(&mut rest);

@@ -1,5 +1,6 @@
 //! Requests and answers on a link: sizes, deadlines, slots, and callers that give up.
 
+use std::assert_matches;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,6 @@
 //! Links close when their certificates expire. Calls continue if those are renewed in time.
 
+use std::assert_matches;
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,7 +11,7 @@ use mneme_net::{Endpoint, HandshakeFault, Identity, Link, LinkOptions, NetError,
 
 use crate::support::{Authority, check, echo, loopback, node_link, soon, until};
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// An identity whose certificate expires at `end`.
 fn short_lived(authority: &Authority, role: Role, name: &str, end: SystemTime) -> Identity {

@@ -1,5 +1,6 @@
 //! Which peers may connect, and the errors that a rejected dialer gets.
 
+use std::assert_matches;
 use std::fs;
 use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant, SystemTime};
@@ -192,7 +193,7 @@ async fn another_protocol_is_refused_by_either_end() {
 async fn an_expired_certificate_is_named_with_its_date() {
     let authority = Authority::new();
     let year_2001 = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
-    let hour = Duration::from_secs(3600);
+    let hour = Duration::from_hours(1);
     let expired = |role, name: &str| {
         let out = authority.dir_of(role, name);
         let (from, until) = (year_2001 - hour, year_2001 + hour);
@@ -215,7 +216,7 @@ async fn an_expired_certificate_is_named_with_its_date() {
 
 #[tokio::test]
 async fn a_certificate_that_is_not_yet_valid_points_at_the_clock() {
-    let (authority, day) = (Authority::new(), Duration::from_secs(86_400));
+    let (authority, day) = (Authority::new(), Duration::from_hours(24));
     let from = SystemTime::now() + day;
     let check = |text: String| {
         assert!(

@@ -1,6 +1,7 @@
 //! A peer with a valid certificate sends invalid frames. The node refuses each with the reason and
 //! keeps serving. Proves I-12 for links.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;

@@ -1,5 +1,6 @@
 //! Local links: frames and files between processes of one host.
 
+use std::assert_matches;
 use std::fs::File;
 use std::io::{Read, Seek, Write};
 use std::os::fd::OwnedFd;
@@ -197,7 +198,7 @@ async fn a_ticket_is_good_once_and_its_session_as_often_as_needed() {
 #[tokio::test]
 async fn waiting_pushes_hold_back_only_other_pushes() {
     let (link, node, _) = link().await;
-    let late = soon() + Duration::from_secs(60);
+    let late = soon() + Duration::from_mins(1);
     for _ in 0..LOCAL_CONNECTIONS_PER_LINK {
         let link = link.clone();
         tokio::spawn(async move { link.call(FrameKind::Push, 1, vec![], late).await });

@@ -1,5 +1,6 @@
 //! The link to one peer: who dials it, and when it is replaced.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures::future::join_all;

@@ -1,6 +1,7 @@
 //! Certificates that change under a running endpoint. New links use the new files. An invalid new
 //! file is reported once, and the old certificate stays in use.
 
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
@@ -67,7 +68,7 @@ fn files_are_checked_when_due_and_reported_once() {
 async fn a_running_endpoint_takes_new_files_and_keeps_old_links() {
     let authority = Authority::new();
     let dir = authority.dir_of(Role::Node, "n1");
-    let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
+    let (now, hour) = (SystemTime::now(), Duration::from_hours(1));
     let short = |until| {
         let from = now - 2 * hour;
         issue_between(&authority.path(), Role::Node, "n1", &dir, from, until).unwrap();

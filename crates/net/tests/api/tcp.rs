@@ -1,5 +1,6 @@
 //! Links over TCP, with TLS and in the clear: calls, limits, certificates and bad input.
 
+use std::assert_matches;
 use std::future::poll_fn;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -453,7 +454,7 @@ async fn connections_end_with_their_certificate() {
         node.authority.dir_of(Role::Client, "brief"),
         SystemTime::now() + Duration::from_secs(5),
     );
-    let (ca, begin) = (node.authority.path(), end - Duration::from_secs(3600));
+    let (ca, begin) = (node.authority.path(), end - Duration::from_hours(1));
     issue_between(&ca, Role::Client, "brief", &dir, begin, end).unwrap();
     let brief = Identity::load(&dir).unwrap();
     let ends = brief.certificate().ends();

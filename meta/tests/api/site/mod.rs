@@ -1,5 +1,6 @@
 //! A member behind real links, and principals that talk to it.
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -15,7 +15,6 @@
 //! ```
 
 pub(crate) mod rowwise;
-#[doc(hidden)]
 pub mod vector;
 
 use fearless_simd::{Level, dispatch};

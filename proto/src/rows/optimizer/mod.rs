@@ -339,7 +339,6 @@ impl Optimizer {
     }
 
     /// The same optimizer with the plain momentum, without the mark of `step=catch_up`.
-    #[doc(hidden)]
     #[must_use]
     pub fn unmarked(mut self) -> Self {
         if let Some(Field::Step(_, momentum)) = self.field("step") {

@@ -8,7 +8,6 @@
 //! `disk` adds the values that have a copy in the shard's file, and `files` does the I/O for that.
 
 mod disk;
-#[doc(hidden)]
 pub mod files;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +23,6 @@ use rustc_hash::FxHashMap;
 
 use crate::limits::RESERVATION_IDLE_MS;
 use disk::Copies;
-#[doc(hidden)]
 pub use disk::{Extent, Transfer};
 
 /// The values of one region.

@@ -50,7 +50,6 @@ pub(crate) const DISK_HANGS: &str = "its disk hangs";
 
 /// The messages of which only the first pieces have arrived, by table and sending node.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Pieces(Mutex<FxHashMap<(TableId, String), Partial>>);
 
 #[derive(Debug, Default)]

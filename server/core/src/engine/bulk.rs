@@ -47,7 +47,6 @@ impl BulkPace {
     }
 }
 
-#[doc(hidden)]
 impl Engine {
     /// Measures the recent pulls. Returns whether there were any.
     pub fn has_pulls(&self) -> bool {

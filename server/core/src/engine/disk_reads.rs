@@ -24,7 +24,6 @@ use crate::pools::Pools;
 
 /// The disk threads of a node, and what its shards on disk share.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct DiskReads {
     pub shared: Arc<SharedDisk>,
     /// Changes when there are bad blocks to mend or files to close.

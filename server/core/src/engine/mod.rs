@@ -16,7 +16,6 @@ mod rates;
 pub mod replies;
 mod restore;
 mod retention;
-#[doc(hidden)]
 pub mod sessions;
 mod slots;
 pub(crate) mod sums;
@@ -99,7 +98,6 @@ pub(crate) enum Sent {
 pub struct Engine {
     /// The tables.
     pub tables: Tables,
-    #[doc(hidden)]
     pub given_away: Arc<GivenAway>,
     /// The memory budget for replies in flight to the tenant `default`.
     pub replies: Arc<Replies>,
@@ -110,29 +108,20 @@ pub struct Engine {
     /// The write-ahead log of tables with durability `disk`; `None` for an engine without a node.
     log: Option<Arc<Log>>,
     /// The limit on copying shards.
-    #[doc(hidden)]
     pub pacer: crate::replica::Pacer,
     /// Messages from primaries that have arrived in part.
-    #[doc(hidden)]
     pub pieces: backups::Pieces,
     /// The snapshots that are being taken.
-    #[doc(hidden)]
     pub lanes: Lanes,
-    #[doc(hidden)]
     pub tenants: tenants::Tenants,
     /// Counts of pulls and pushes by table, path and shard.
-    #[doc(hidden)]
     pub traffic: crate::traffic::Traffic,
-    #[doc(hidden)]
     pub disk_reads: disk_reads::DiskReads,
-    #[doc(hidden)]
     pub cache_dir: Arc<crate::caches::files::CacheDir>,
     /// Notified when a table nears its row limit and should evict in the background.
     pub(crate) eviction_due: Notify,
     /// What the node has found out about its disk.
-    #[doc(hidden)]
     pub disk_health: watch::Sender<DiskHealth>,
-    #[doc(hidden)]
     pub budget: Budget,
     bulk_pace: Mutex<bulk::BulkPace>,
     /// The memory of all push sessions, and the last period in which old ones were expired.
@@ -147,7 +136,6 @@ impl Engine {
         Self::within(Budget::default(), lease, log)
     }
 
-    #[doc(hidden)]
     pub fn within(budget: Budget, lease: Lease, log: Arc<Log>) -> Self {
         log.set_backlog_max(budget.log_backlog());
         Self {
@@ -173,7 +161,6 @@ impl Engine {
     }
 
     /// Returns the kind of fault and its message if the disk fails, hangs or is nearly full.
-    #[doc(hidden)]
     pub fn disk_fault(&self) -> Option<(Sickness, String)> {
         let log = self.log.as_ref()?;
         let probed = self.disk_health.borrow().fault.clone();

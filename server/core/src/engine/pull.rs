@@ -130,7 +130,6 @@ pub(super) fn missing(rules: &TableRules, view: &PullView<'_>) -> Missing {
     }
 }
 
-#[doc(hidden)]
 pub use self::PullContext as Ask;
 
 /// The context that all groups of one pull share.

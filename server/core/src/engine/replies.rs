@@ -47,7 +47,6 @@ struct Idle {
     bytes: usize,
 }
 
-#[doc(hidden)]
 pub use self::ReplyPermit as ReplyPlace;
 
 /// A reservation of `bytes` of the reply budget, released on drop.
@@ -115,7 +114,6 @@ impl Replies {
         permit.map_err(|_| self.full())
     }
 
-    #[doc(hidden)]
     pub async fn place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPermit, Refusal> {
         self.reserve(bytes).await
     }
@@ -131,7 +129,6 @@ impl Replies {
         }
     }
 
-    #[doc(hidden)]
     pub fn try_place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPermit, Refusal> {
         self.try_reserve(bytes)
     }

@@ -83,7 +83,6 @@ impl Engine {
     }
 
     /// Removes expired rows and evicts rows before tables fill up, until the node stops.
-    #[doc(hidden)]
     pub fn remove_rows(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let mut work = Work::default();

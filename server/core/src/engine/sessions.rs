@@ -79,7 +79,6 @@ impl Engine {
 
     /// Recounts the node's sessions. It expires the old ones now and then, and all idle ones when
     /// it is near its budget.
-    #[doc(hidden)]
     pub fn review_sessions(&self, tables: &[Arc<Table>], now_ms: u64) {
         let mut used = BytesByTenant::default();
         for table in tables {

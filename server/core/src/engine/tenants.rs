@@ -67,7 +67,6 @@ struct Rates {
 
 /// All tenants of a node.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Tenants {
     known: Mutex<Known>,
     /// The claims on byte quotas that wait to be sent to the catalogue.
@@ -261,7 +260,6 @@ impl Known {
     }
 }
 
-#[doc(hidden)]
 impl Engine {
     /// Looks up or creates a tenant, and redivides the budgets. Serving threads cache the result.
     pub(crate) fn tenant(&self, name: &str) -> Arc<Tenant> {

@@ -1,5 +1,7 @@
 //! The engine over real memory: frames in, frames out.
 
+use std::assert_matches;
+
 use super::*;
 use crate::testing::{
     EPOCH, adagrad, bytes, engine, floats, part_data, pull, pull_body, push, push_body, push_part,

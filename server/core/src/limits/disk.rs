@@ -17,15 +17,12 @@ pub(crate) const DISK_THREADS_PER_TENANT: usize = 32;
 pub(crate) const DISK_READ_STALL: Duration = Duration::from_secs(2);
 
 /// The back-off after a failed repair of a bad block, since every pull of the block requests one.
-#[doc(hidden)]
 pub const MEND_PAUSE: Duration = Duration::from_millis(250);
 
 /// The blocks that a scrub reads at once when it searches a damaged file for the bad ones.
-#[doc(hidden)]
 pub const SCRUB_BLOCKS_AT_ONCE: u64 = 256;
 
 /// The blocks that are timed for `mneme where`: enough for a median, and quick on a slow disk.
-#[doc(hidden)]
 pub const TIMED_BLOCKS: usize = 5;
 
 /// A cache with a disk writes out its coldest values until 1/N of a shard is free or has a copy on

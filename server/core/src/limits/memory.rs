@@ -7,7 +7,6 @@ use super::{LOG_BACKLOG_BYTES_MAX, REPLY_BYTES_MAX, REPLY_IDLE_BYTES_MAX, SAVED_
 /// The bytes that a node may use beside its pools (I-12). Each use has a fixed share, so that none
 /// starves another. The rest is for the program, links and frames.
 #[derive(Debug, Clone, Copy)]
-#[doc(hidden)]
 pub struct Budget {
     pub bytes: u64,
     pub serving_threads: usize,
@@ -80,7 +79,6 @@ pub(crate) const CACHE_COPY_INDEX_BYTES: u64 = 256;
 
 /// The bytes of a sealed table that are converted to huge pages at each tick while the node serves
 /// pulls, which wait for the conversion.
-#[doc(hidden)]
 pub const GATHERED_BYTES_BESIDE_PULLS: u64 = 8 << 20;
 
 /// The bytes of rows in a page of a scan.
@@ -93,7 +91,6 @@ pub(crate) const SESSION_IDLE_MS_MAX: u64 = 86_400_000;
 pub(crate) const SESSIONS_EXPIRED_EVERY_MS: u64 = 600_000;
 
 /// The mappings that are counted for a region: its rows, and its index or the ages of its rows.
-#[doc(hidden)]
 pub const MAPPINGS_PER_REGION: u64 = 2;
 
 /// How long a count of the mappings is reused. Counting 30,000 takes a few percent of that.

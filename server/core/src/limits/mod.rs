@@ -11,16 +11,13 @@ mod snapshots;
 
 use std::time::Duration;
 
-#[doc(hidden)]
 pub use disk::*;
 pub(crate) use gate::*;
 pub use health::*;
-#[doc(hidden)]
 pub use memory::*;
 use mneme_proto::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX};
 use mneme_proto::refusal::Refusal;
 pub use rdma::*;
-#[doc(hidden)]
 pub use recovery::*;
 pub use scrub::*;
 pub use snapshots::*;
@@ -125,7 +122,7 @@ pub const RECOVERY_WAIT: Duration = Duration::from_secs(15);
 pub const RECOVERY_PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Unused. It remains for programs that name it.
-pub const PERSIST_WAIT: Duration = Duration::from_secs(3600);
+pub const PERSIST_WAIT: Duration = Duration::from_hours(1);
 
 /// A push session must be idle for this long before it is expired to make room for a new one. The
 /// time exceeds the deadline of any push, including its retries.
@@ -179,7 +176,6 @@ pub(crate) const RATE_HEADROOM: f64 = 1.1;
 pub(crate) const RATE_GROWTH: f64 = 2.0;
 
 /// How long a request to the catalogue for more byte quota may take. The table's pushes wait.
-#[doc(hidden)]
 pub const CLAIM_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Requests of one link that are worked on at a time; more wait in their streams.
@@ -227,7 +223,7 @@ pub const SCAN_BYTES_MAX: usize = CONTROL_BODY_BYTES_MAX as usize / 2;
 
 /// The load of a new table version is aborted if no rows arrive for this long, so that a dead
 /// client neither holds memory nor blocks the table's pushes.
-pub const LOAD_IDLE: Duration = Duration::from_secs(120);
+pub const LOAD_IDLE: Duration = Duration::from_mins(2);
 
 /// After a node has copied a table's rows for `table seal`, it aborts the seal unless that is
 /// published or requested again within this time, because the table takes no pushes meanwhile.
@@ -274,13 +270,10 @@ pub const NODE_LEASE_HELD: Duration = Duration::from_millis(2250);
 pub const CLIENT_LEASE: Duration = Duration::from_secs(2);
 
 /// How long after a shard was dropped new shards wait for its memory, and how often they check.
-#[doc(hidden)]
 pub const FREEING_WAIT: Duration = CLIENT_LEASE.saturating_mul(2);
-#[doc(hidden)]
 pub const FREEING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// That wait is extended by the time to free the shard at this rate, which allows for small pages.
-#[doc(hidden)]
 pub const FREEING_BYTES_PER_S: f64 = 1e9;
 
 /// How often the node rechecks the grants of clients that hold zero-copy views. Even with one
@@ -328,7 +321,7 @@ pub const BACKUP_START_SILENCE: Duration = Duration::from_secs(15);
 /// How long a backup may be silent while no request waits, or while `--min-replicas` needs it:
 /// enough to restart a host. Uncommitted entries keep the write-ahead log from being cut, so this
 /// cannot be unlimited.
-pub const BACKUP_IDLE_SILENCE: Duration = Duration::from_secs(600);
+pub const BACKUP_IDLE_SILENCE: Duration = Duration::from_mins(10);
 
 /// How long a backup may be silent while expired or evicted rows wait for it. A node that restarts
 /// within this time keeps its copies.
@@ -336,7 +329,7 @@ pub(crate) const BACKUP_REMOVALS_SILENCE: Duration = Duration::from_secs(15);
 
 /// How long requests wait for a backup whose node says that it is applying a new map. That can
 /// include reading or writing all rows of the table.
-pub const BACKUP_BUSY: Duration = Duration::from_secs(60);
+pub const BACKUP_BUSY: Duration = Duration::from_mins(1);
 
 /// A backup whose node is alive but that confirms no entry for this long is removed. The time
 /// exceeds [`LOG_STALL`], for which a busy backup waits for its own disk.
@@ -394,7 +387,6 @@ pub const COPY_PIECE_BYTES: u64 = 1 << 20;
 
 /// From this size on, a shard of a load writes its file while its rows arrive. A smaller one would
 /// gain too little for the open file.
-#[doc(hidden)]
 pub const WRITTEN_EARLY_BYTES_MIN: u64 = 8 << 20;
 
 /// After copied rows have delayed a push, copying pauses for this multiple of the time they took.
@@ -429,16 +421,13 @@ pub const HAND_OVER_WAIT: Duration = Duration::from_millis(300);
 pub const STOP_ANNOUNCE_WAIT: Duration = Duration::from_millis(1500);
 
 /// How long a stopping node serves on while it reaches no leader. Its lease lasts no longer.
-#[doc(hidden)]
 pub const STOP_LEADER_WAIT: Duration = NODE_LEASE_HELD;
 
 /// The time between a stopping node's two requests to the leader. A leader answers within it.
-#[doc(hidden)]
 pub const STOP_LEADER_PROBES_APART: Duration = Duration::from_millis(100);
 
 /// How long a node answers pulls that need no primary after it has given a sealed copy away, or has
 /// announced its stop. Clients get the new map within that time.
-#[doc(hidden)]
 pub const GIVEN_AWAY_SERVED: Duration = Duration::from_millis(WITHDRAWN_AFTER_MS);
 
 /// How long a primary tries to connect to a backup's node.
@@ -578,7 +567,7 @@ pub const MAJORITY_WAIT: Duration = Duration::from_millis(500);
 pub const SILENCE_TOLD: Duration = Duration::from_secs(3);
 
 /// How long a starting node tries to reach the catalogue for its registration.
-pub const REGISTER_DEADLINE: Duration = Duration::from_secs(60);
+pub const REGISTER_DEADLINE: Duration = Duration::from_mins(1);
 
 /// How long a node that lost its disk waits to replace its previous process. A dead process is
 /// declared dead within its lease plus a second; one that is still alive by then keeps the name.
@@ -610,16 +599,13 @@ pub const DISK_FREE_MIN_BYTES: u64 = 16 << 20;
 pub const FILES_SPARE: u64 = 64;
 
 /// The file descriptors of a serving thread: its sockets, and those of its runtime.
-#[doc(hidden)]
 pub const FILES_PER_THREAD: u64 = 6;
 
 /// The threads that a node must be able to start, besides two for each serving thread: those of its
 /// log and its runtimes, and some for blocking work.
-#[doc(hidden)]
 pub const THREADS_SPARE: usize = 32;
 
 /// The address space that must be free at a start besides that of the pools, for stacks and heap.
-#[doc(hidden)]
 pub const ADDRESSES_BESIDE_POOLS_BYTES: u64 = 1 << 30;
 
 /// Tables with series of their own on `/metrics`.

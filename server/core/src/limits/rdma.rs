@@ -15,7 +15,7 @@ pub(crate) const RDMA_DOMAINS_MAX: usize = 256;
 
 /// How long a protection domain without readers keeps its registrations, which may have taken tens
 /// of seconds to make.
-pub(crate) const RDMA_DOMAIN_IDLE: Duration = Duration::from_secs(600);
+pub(crate) const RDMA_DOMAIN_IDLE: Duration = Duration::from_mins(10);
 
 /// An RDMA session that is not renewed for this long expires.
 pub const RDMA_SESSION_IDLE: Duration = Duration::from_secs(10);
@@ -29,7 +29,7 @@ pub const RDMA_CALLS_AT_ONCE: usize = 16;
 
 /// A device failure is logged only if the previous one is older than this. Clients retry at least
 /// twice a minute, so a lasting fault gives a single warning.
-pub const RDMA_WARNINGS_APART: Duration = Duration::from_secs(300);
+pub const RDMA_WARNINGS_APART: Duration = Duration::from_mins(5);
 
 /// The new part of a slab (a shard's row memory) is registered for RDMA as another *window* once
 /// the slab has grown by 1/N of its size. That makes about a hundred windows up to 32 GiB.

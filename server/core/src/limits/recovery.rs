@@ -21,7 +21,6 @@ pub(crate) const LOG_ROOM_RESERVED_MS: u64 = 100;
 pub(crate) const REPLAY_BYTES: u64 = 64 * CHECKPOINT_PIECE_BYTES;
 
 /// The smallest tables are recovered ahead of the others, up to 1/N of all bytes.
-#[doc(hidden)]
 pub const EARLY_TABLES_PART: u64 = 8;
 
 /// A primary notes the deletion of up to 1/N of its rows for a removed copy, at 8 B each.
@@ -34,7 +33,6 @@ pub(crate) const NOTED_DELETIONS_MIN: u64 = 4096;
 pub(crate) const COMPARED_ENTRIES_MAX: usize = 1024;
 
 /// How long removed copies stay in memory after their node has last been given a copy.
-#[doc(hidden)]
 pub const REMOVED_KEPT_MS: u64 = 600_000;
 
 /// How long after its last page an unfinished scan still postpones a hand-over that can wait.

@@ -17,18 +17,14 @@ pub(crate) const LANE_SAVED_BYTES_MIN: usize = 256 << 10;
 /// Snapshots have three memory budgets: for filling upload parts, for sending them, and for row
 /// hashes. Each is the pools' total size divided by this, clamped to `SNAPSHOT_SHARE_BYTES`.
 /// Together with the saved rows they fit into what a cgroup leaves beside the pools.
-#[doc(hidden)]
 pub const SNAPSHOT_SHARE_PART: u64 = 32;
-#[doc(hidden)]
 pub const SNAPSHOT_SHARE_BYTES: [u64; 2] = [16 << 20, 64 << 20];
 
 /// The lanes of one repository that work on a piece at the same time. Each then holds a thread
 /// and some megabytes.
-#[doc(hidden)]
 pub const LANES_WORKING_MAX: usize = 8;
 
 /// How often a lane or a push looks whether other lanes have freed the memory that it waits for.
-#[doc(hidden)]
 pub const LANE_MEMORY_PAUSE: Duration = Duration::from_millis(10);
 
 /// A snapshot fails if pushes wait for a lane at its limit of saved rows, and either that wait or

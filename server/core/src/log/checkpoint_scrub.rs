@@ -12,7 +12,6 @@ use super::standalone::NO_JOURNAL;
 use super::{JournalId, Log, LogError};
 use crate::limits::SCRUB_SLOTS_AT_ONCE;
 
-#[doc(hidden)]
 impl Log {
     /// The path of a journal's checkpoint, if it should have one.
     pub fn checkpoint_path(&self, id: JournalId) -> Option<PathBuf> {

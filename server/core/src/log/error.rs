@@ -55,7 +55,6 @@ pub enum LogError {
 }
 
 impl LogError {
-    #[doc(hidden)]
     pub fn file(path: &Path, source: io::Error) -> Self {
         Self::File {
             path: path.to_owned(),
@@ -80,7 +79,6 @@ impl LogError {
     }
 
     /// The error for a file or folder that is readable but has invalid contents.
-    #[doc(hidden)]
     pub fn invalid(path: &Path, why: impl Display) -> Self {
         let source = io::Error::new(io::ErrorKind::InvalidData, why.to_string());
         Self::file(path, source)

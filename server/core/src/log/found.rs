@@ -1,6 +1,5 @@
 //! The log as a scan has found it, and the pass that streams its records to many shards at once.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Mutex;
 
@@ -121,7 +120,7 @@ impl Found {
         let Ok(readers) = parallel_map(journals, |(id, input)| {
             let runs = self.runs_of(id);
             let state = open(id, input, &runs);
-            Ok::<_, Infallible>(Reader { id, runs, state })
+            Ok::<_, !>(Reader { id, runs, state })
         });
         readers
     }
@@ -175,7 +174,7 @@ impl Found {
                     }
                     Ok(())
                 });
-                Ok::<_, Infallible>(())
+                Ok::<_, !>(())
             });
         }
     }

@@ -60,9 +60,7 @@ use writer::Writer;
 pub use error::LogError;
 pub use journal::{JournalId, JournalRecord};
 pub use primary::{Flush, JournalStore, Primary};
-#[doc(hidden)]
 pub use recovery::Targets;
-#[doc(hidden)]
 pub use standalone::NO_JOURNAL;
 
 /// The version of manifest, segments and checkpoint files. Entries and copies have their own.
@@ -237,14 +235,12 @@ impl Log {
 
     /// Keeps new records off the disk until [`Log::set_acknowledged`] is called. They could
     /// otherwise replace entries whose files are only temporarily missing.
-    #[doc(hidden)]
     pub fn await_acknowledged(&self) {
         self.awaits_acknowledged.store(true, Ordering::Relaxed);
     }
 
     /// Tells the log the last acknowledged entry of each journal. A journal that ends earlier is
     /// not recovered (I-1). Only the first call counts.
-    #[doc(hidden)]
     pub fn set_acknowledged(&self, entries: FxHashMap<JournalId, LogIndex>) {
         self.acknowledged.get_or_init(|| entries);
         self.queue.writer.ring();
@@ -290,7 +286,6 @@ impl Log {
     }
 
     /// Whether a journal holds all rows of its shard: it needs no first checkpoint, or has it.
-    #[doc(hidden)]
     pub fn is_based(&self, id: JournalId) -> bool {
         self.journal(id)
             .is_some_and(|journal| journal.state().checkpointed >= journal.base)
@@ -317,7 +312,6 @@ impl Log {
     ///
     /// # Errors
     /// The log has failed.
-    #[doc(hidden)]
     pub async fn flush(&self) -> Result<(), LogError> {
         let last = self.queue.state().last_record_end;
         self.queue.flush(last).await
@@ -328,7 +322,6 @@ impl Log {
     ///
     /// # Errors
     /// The disk is full, or the log has failed.
-    #[doc(hidden)]
     pub async fn renew(&self) -> Result<(), LogError> {
         self.queue.state().renewal = Some(Renewal::Asked);
         self.queue.writer.ring();
@@ -344,7 +337,6 @@ impl Log {
     }
 
     /// The folder of its files.
-    #[doc(hidden)]
     pub fn folder(&self) -> &Path {
         self.disk.path()
     }
@@ -364,7 +356,6 @@ impl Log {
 
     /// Whether the log takes two thirds of the disk space that is available to it. That happens
     /// only if a journal gets no checkpoints.
-    #[doc(hidden)]
     pub fn is_filling_disk(&self) -> bool {
         let free = self.counters.free_bytes.load(Ordering::Relaxed);
         let log_bytes = self.counters.log_bytes.load(Ordering::Relaxed);
@@ -383,7 +374,6 @@ impl Log {
     }
 
     /// Whether the log is running and has records that are not durable yet.
-    #[doc(hidden)]
     pub fn waits_for_disk(&self) -> bool {
         let is_open = self.found.get().is_some() && self.acknowledged.get().is_some();
         let state = self.queue.state();

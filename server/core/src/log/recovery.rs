@@ -26,7 +26,6 @@ use crate::shard::entry::Body;
 use crate::shard::work::Work;
 
 /// Journals, each with the new shard that it is read into.
-#[doc(hidden)]
 pub type Targets<'a> = Vec<(JournalId, &'a Arc<Mutex<Primary>>)>;
 
 /// A shard that has its checkpoint, and takes its records.
@@ -82,7 +81,6 @@ impl Log {
     }
 
     /// The most bytes of the log that one call of [`Log::recover_all`] reads.
-    #[doc(hidden)]
     pub fn scanned_bytes(&self) -> u64 {
         self.found.get().map_or(0, Found::bytes)
     }
@@ -103,7 +101,6 @@ impl Log {
     }
 
     /// Like [`Log::recover`] for many journals, which share their passes over the log.
-    #[doc(hidden)]
     pub fn recover_all(&self, targets: Targets<'_>, progress: &AtomicU64) -> Vec<Result<()>> {
         let Some(found) = self.found.get() else {
             return vec![Err(self.failure().unwrap_or(LogError::Interrupted)); targets.len()];
@@ -114,7 +111,6 @@ impl Log {
     }
 
     /// Recovers journals that this process has written to, after their shards were dropped.
-    #[doc(hidden)]
     pub fn recover_again<'a>(
         &'a self,
         targets: Targets<'a>,

@@ -41,7 +41,6 @@ struct Salvage<'a> {
 
 /// The entries and rows that a shard's damaged journal has lost.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Losses {
     /// Acknowledged entries that are known to be missing, if they can be counted.
     pub entries: Option<u64>,
@@ -55,7 +54,6 @@ pub struct Losses {
 
 /// What [`Log::check`] found.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct LogCheck {
     /// Why the manifest is unusable, or `None` if it is usable.
     pub manifest: Option<LogError>,
@@ -63,7 +61,6 @@ pub struct LogCheck {
     pub damaged: Vec<(JournalId, LogError)>,
 }
 
-#[doc(hidden)]
 impl Log {
     /// Whether an unrecovered journal has any log record or a checkpoint file to salvage.
     pub fn has_remains(&self, id: JournalId) -> bool {

@@ -11,7 +11,6 @@ use super::disk::{Disk, Folder, Result};
 use super::{JournalId, Log, Primary, checkpoint};
 
 /// An id that no journal has. The header of a standalone checkpoint names it.
-#[doc(hidden)]
 pub const NO_JOURNAL: JournalId = JournalId(0);
 
 impl Log {
@@ -49,7 +48,6 @@ impl Log {
     }
 
     /// Verifies a standalone checkpoint without taking memory for its rows. Returns its last entry.
-    #[doc(hidden)]
     pub fn check_standalone(folder: &Path, name: &str) -> Result<LogIndex> {
         let file = Folder::read_only(folder.to_owned())?.expect(name)?;
         let readable = checkpoint::read_intact(&*file, NO_JOURNAL, &mut |_| Ok(()))?;
@@ -58,7 +56,6 @@ impl Log {
     }
 
     /// Passes the local keys of a standalone checkpoint to `take`, some at a time.
-    #[doc(hidden)]
     pub fn keys_of_standalone(&self, path: &Path, mut take: impl FnMut(&[u64])) -> Result<()> {
         let folder = Folder::read_only(path.parent().unwrap_or(path).to_owned())?;
         let file = folder.expect(&path.file_name().unwrap_or_default().to_string_lossy())?;

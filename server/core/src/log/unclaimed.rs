@@ -18,7 +18,6 @@ pub(super) struct Unclaimed {
     pub(super) checkpoints: Vec<(JournalId, LogIndex)>,
 }
 
-#[doc(hidden)]
 impl Log {
     /// Removes the files that no journal claims, and lets their records be cut off. The caller must
     /// know that every shard of the node has its journal or is gone.

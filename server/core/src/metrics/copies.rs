@@ -43,7 +43,6 @@ pub struct CopyMetrics {
 }
 
 impl CopyMetrics {
-    #[doc(hidden)]
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("mneme");
         let r = &mut registry;

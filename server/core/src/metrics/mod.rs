@@ -4,12 +4,9 @@
 
 mod tenants;
 
-#[doc(hidden)]
 pub mod copies;
-#[doc(hidden)]
 pub mod disk;
 mod scrape;
-#[doc(hidden)]
 pub mod scrub;
 
 use std::sync::atomic::AtomicU64;

@@ -18,7 +18,6 @@ pub struct ScrubMetrics {
 }
 
 impl ScrubMetrics {
-    #[doc(hidden)]
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("mneme");
         let r = &mut registry;

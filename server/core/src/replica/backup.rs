@@ -35,7 +35,6 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     /// Makes a removed copy the joiner of `epoch`. Returns false if it cannot catch up.
-    #[doc(hidden)]
     pub fn begin_return(&mut self, epoch: Epoch) -> bool {
         if !self.is_logged() || self.is_outdated() || self.is_mixed() || self.is_turned_down {
             return false;
@@ -48,13 +47,11 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     /// Whether a removed copy must make way for an empty joiner.
-    #[doc(hidden)]
     pub const fn is_turned_down(&self) -> bool {
         self.is_turned_down
     }
 
     /// Whether a joiner has some of its primary's rows, but not all.
-    #[doc(hidden)]
     pub const fn is_mixed(&self) -> bool {
         matches!(self.stage, Stage::Rows(_))
     }

@@ -44,10 +44,8 @@ pub enum CopyPart<'a> {
     Head(&'a [u8]),
     /// Like `Head`, for a removed copy that keeps its entries up to this index. Only the rows that
     /// have changed since then follow.
-    #[doc(hidden)]
     Resume(LogIndex, &'a [u8]),
     /// Like `Probe`, and tells a removed copy that it cannot catch up.
-    #[doc(hidden)]
     StartOver,
     /// Rows as of the sender's commit point.
     Rows {
@@ -269,6 +267,5 @@ pub enum Verdict {
     /// The backup has committed entries that the primary lacks.
     Ahead,
     /// The joiner is a removed copy. These are its last applied entry and the uncommitted ones.
-    #[doc(hidden)]
     Kept(Vec<EntryId>),
 }

@@ -26,7 +26,6 @@ mod progress;
 mod retention;
 mod staleness;
 
-use std::convert::Infallible;
 use std::ops::Deref;
 
 use bytes::Bytes;
@@ -55,7 +54,6 @@ pub trait LogStore<R> {
     fn append(&mut self, entry: &Entry, shard: &Shard<R>);
 
     /// [`LogStore::append`] for an entry whose bytes the caller has.
-    #[doc(hidden)]
     fn append_encoded(&mut self, entry: &Entry, _encoded: Bytes, shard: &Shard<R>) {
         self.append(entry, shard);
     }
@@ -71,13 +69,11 @@ pub trait LogStore<R> {
 
     /// Queues a step of a catch-up. Only the store of a copy that calls [`Replica::begin_return`]
     /// needs this.
-    #[doc(hidden)]
     fn catch_up(&mut self, _step: CatchUp<'_>, _shard: &Shard<R>) {}
 }
 
 /// A step by which a removed copy catches up. A recovery ignores all steps, and the entries between
 /// them, unless it finds the last.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub enum CatchUp<'a> {
     /// See [`Shard::skip_ahead`].
@@ -91,7 +87,7 @@ pub enum CatchUp<'a> {
 }
 
 /// The store of a replica that never has one.
-impl<R> LogStore<R> for Infallible {
+impl<R> LogStore<R> for ! {
     fn append(&mut self, _: &Entry, _: &Shard<R>) {
         match *self {}
     }
@@ -106,7 +102,7 @@ impl<R> LogStore<R> for Infallible {
 /// A method's result may be told to a client only when every entry that was ordered until then is
 /// committed: see [`Replica::ticket`].
 #[derive(Debug)]
-pub struct Replica<R, S = Infallible> {
+pub struct Replica<R, S = !> {
     shard: Shard<R>,
     store: Option<S>,
     /// The last entry that the store holds durably.

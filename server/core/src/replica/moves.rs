@@ -150,7 +150,6 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     /// Takes the reason why the joiner's removed copy cannot catch up. Only one call returns it.
-    #[doc(hidden)]
     pub fn take_why_whole(&mut self) -> Option<&'static str> {
         self.moving.as_mut()?.why_whole.take()
     }
@@ -211,7 +210,6 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     /// Fails the move and drops the joiner, unless the move is already being completed.
-    #[doc(hidden)]
     pub fn give_up(&mut self, why: String) {
         if let Some(moving) = &mut self.moving
             && matches!(moving.phase, Phase::Probing | Phase::Copying(_))

@@ -40,7 +40,6 @@ impl Default for Pacer {
 impl Pacer {
     /// Waits for a turn to begin, check or load a new copy. Dozens of small moves begin
     /// together, and their threads would leave the serving threads a small share of the cores.
-    #[doc(hidden)]
     pub async fn turn(&self) -> Option<SemaphorePermit<'_>> {
         let acquired = timeout(COPY_TURN_WAIT, self.turns.acquire()).await;
         acquired.ok()?.ok()
@@ -127,7 +126,7 @@ mod tests {
         pacer.set_rate(1 << 20);
         assert_eq!(pacer.send(1 << 19, start), Duration::from_millis(500));
         assert_eq!(pacer.receive(1 << 19, start), Duration::from_secs(1));
-        let later = start + Duration::from_secs(60);
+        let later = start + Duration::from_mins(1);
         assert_eq!(pacer.send(1 << 18, later), Duration::from_millis(250));
         assert_eq!((pacer.take_received(), pacer.take_received()), (1 << 19, 0));
     }

@@ -264,12 +264,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    #[doc(hidden)]
     pub fn hear(&mut self, node: NodeId) {
         self.note_alive(node);
     }
 
-    #[doc(hidden)]
     pub fn look(&mut self, node: NodeId, now_ms: u64, is_awaited: bool) -> Option<Removal> {
         self.check_backup(node, now_ms, is_awaited)
     }

@@ -100,7 +100,6 @@ impl Capture {
     }
 }
 
-#[doc(hidden)]
 impl<R: Rows> Shard<R> {
     /// Whether a snapshot is still scanning the slots, so that rows must not change slots.
     pub fn is_captured(&self) -> bool {

@@ -46,7 +46,6 @@ impl Changes {
     }
 }
 
-#[doc(hidden)]
 impl<R: Rows> Shard<R> {
     /// The last applied entry and those that follow it.
     pub(crate) fn recent_entries(&self) -> impl Iterator<Item = EntryId> {

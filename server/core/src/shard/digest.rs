@@ -25,7 +25,6 @@ pub(super) struct RunningDigest {
     until_ms: Option<u64>,
 }
 
-#[doc(hidden)]
 impl<R: Rows> Shard<R> {
     /// Starts a new digest, unless one is being computed, or a recent one has been updated by
     /// pushes. Up to `points_max` positions are kept.

@@ -106,7 +106,6 @@ pub enum Body {
         since: u64,
     },
     /// Ends a session.
-    #[doc(hidden)]
     Close(SessionId),
 }
 

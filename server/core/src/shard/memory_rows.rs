@@ -27,7 +27,6 @@ impl Shard<MutableWriter> {
         self.rows.advance_growth(steps)
     }
 
-    #[doc(hidden)]
     pub fn settle_index(&mut self, steps: u32) -> Result<bool, PoolError> {
         self.advance_index_growth(steps)
     }
@@ -84,7 +83,6 @@ impl Shard<MutableWriter> {
 
     /// Switches to `rules`, which have optimizer state where the shard had none. Snapshots, digests
     /// and a relocation end. Returns the relocation's store, to be freed outside the shard's lock.
-    #[doc(hidden)]
     pub fn add_state(
         &mut self,
         rules: &Arc<TableRules>,
@@ -102,7 +100,6 @@ impl Shard<MutableWriter> {
     }
 
     /// Refuses a request that has begun with `rules` from before the table had its optimizer.
-    #[doc(hidden)]
     pub fn check_state_of(&self, rules: &TableRules) -> Result<(), Refusal> {
         if rules.state_bytes == self.rules.state_bytes {
             return Ok(());

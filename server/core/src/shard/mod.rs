@@ -137,7 +137,6 @@ pub struct Shard<R> {
     rows: R,
     relocation: relocation::Relocation<R>,
     /// The last field, so that it is dropped after the rows have been freed.
-    #[doc(hidden)]
     pub lifetime: Arc<()>,
 }
 

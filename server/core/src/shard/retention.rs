@@ -212,7 +212,6 @@ impl<R: Rows> Shard<R> {
 
     /// Scans one batch of slots from `cursor`. Returns the number of rows that have had no push for
     /// `ms`, and the next cursor.
-    #[doc(hidden)]
     pub fn count_idle(&mut self, cursor: u64, ms: u64, now_ms: u64) -> (u64, Option<u64>) {
         let clock = self.age_clock_at(now_ms);
         let mut rows = 0;

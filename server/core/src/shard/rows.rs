@@ -22,7 +22,6 @@ pub struct Capacity {
     pub id_bytes: u64,
 }
 
-#[doc(hidden)]
 pub use self::{
     ArchivedCapacity as ArchivedRoom, Capacity as Room, CapacityResolver as RoomResolver,
 };
@@ -96,7 +95,6 @@ pub trait Rows {
     fn read(&self, slot: Slot, row: &mut [u8], state: &mut [u8]);
 
     /// [`Rows::read`] for each effect in `block` that has a slot. Returns whether all have one.
-    #[doc(hidden)]
     fn read_block(&self, effects: &mut Effects, block: Range<usize>) -> bool {
         for at in block.clone() {
             if let Some(Some(ahead)) = effects.slots.get(at + EFFECTS_AHEAD) {
@@ -112,7 +110,6 @@ pub trait Rows {
 
     /// Sets the rows of the effects from `first` on, as long as they are in their slots. Returns
     /// how many it has set; the caller passes the next one to [`Rows::set`].
-    #[doc(hidden)]
     fn overwrite(&mut self, _effects: &Effects, _first: usize) -> usize {
         0
     }
@@ -152,7 +149,6 @@ pub trait Rows {
     fn sample(&self, rows: u64, seed: u64, give: impl FnMut(u64, Usage));
 
     /// Whether a slot has a row.
-    #[doc(hidden)]
     fn is_used(&self, slot: u64) -> bool {
         let mut keys = Vec::new();
         let mut slots = Vec::new();

@@ -60,7 +60,6 @@ pub struct TableRules {
     /// Whether a restore is filling the table. No row is pulled or removed meanwhile.
     pub is_restoring: bool,
     /// Whether sealed versions are served from their files.
-    #[doc(hidden)]
     pub on_disk: bool,
     /// Whether the previous version is served from its files.
     pub(crate) previous_on_disk: bool,
@@ -125,7 +124,6 @@ impl TableRules {
     }
 
     /// Makes the rules follow the version of a cluster, which may rise.
-    #[doc(hidden)]
     #[must_use]
     pub fn in_cluster(mut self, version: &Arc<AtomicU32>) -> Self {
         self.cluster_version = Some(Arc::clone(version));
@@ -140,7 +138,6 @@ impl TableRules {
     }
 
     /// The rules that give a dense shard its initial rows.
-    #[doc(hidden)]
     pub fn of_first_rows(&self) -> &Self {
         self.first.as_deref().unwrap_or(self)
     }
@@ -225,7 +222,6 @@ impl TableRules {
 
     /// The state of a row that is older than the table's optimizer. It is `None` for the tables
     /// that must be created with their optimizer, and for those without state.
-    #[doc(hidden)]
     pub fn added_state(&self) -> Option<Vec<u8>> {
         let mut state = vec![0.0; self.optimizer_words()];
         let is_constant =

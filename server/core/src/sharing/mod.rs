@@ -53,7 +53,6 @@ pub struct SharedRegions {
     draining: watch::Sender<usize>,
 }
 
-#[doc(hidden)]
 pub use self::SharedRegions as Sharing;
 
 #[derive(Debug, Default)]
@@ -262,7 +261,6 @@ impl SharedRegions {
         let _ = self.draining.subscribe().wait_for(|left| *left == 0).await;
     }
 
-    #[doc(hidden)]
     pub async fn settled(&self) {
         self.until_drained().await;
     }

@@ -115,7 +115,6 @@ impl Viewer {
 
 /// One view. Dropping it may free much memory, which takes long.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct View {
     /// The table without its shards. Its grants decide who may end the view after a table drop.
     table: Table,
@@ -241,7 +240,6 @@ fn check_room(views: &BTreeMap<ViewId, View>, id: &ViewId) -> Result<(), Refusal
     check_limit(what, 1, own as u64, left as u64)
 }
 
-#[doc(hidden)]
 impl SharedRegions {
     /// Adds shards to the view of `viewer`, whose read access has been checked. Returns the answer,
     /// and on this host a file descriptor for each shard that has rows.

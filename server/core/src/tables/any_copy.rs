@@ -9,7 +9,6 @@ use mneme_proto::refusal::Refusal;
 use super::{MutableShard, Table};
 use crate::clock::Moment;
 
-#[doc(hidden)]
 impl Table {
     /// This node's copy of a group's shard, if the pull has a bound and the copy is within it. The
     /// copy's role does not matter, and neither does the end of the node's lease.

@@ -13,7 +13,6 @@ use crate::limits::GIVEN_AWAY_SERVED;
 
 /// The tables as they were before recent moves. Each keeps the memory of its shards.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct GivenAway(ArcSwap<Vec<Arc<Table>>>);
 
 impl GivenAway {

@@ -28,7 +28,6 @@ pub use table::{
     JoinerSlot, LocalShard, MoveRole, Outage, Peer, SealedSet, ShardRole, Source, Table,
 };
 
-#[doc(hidden)]
 pub use table::LocalShard as Place;
 
 pub(crate) type TablesById = FxHashMap<TableId, Arc<Table>>;
@@ -85,7 +84,6 @@ impl Tables {
     }
 
     /// Waits until `condition` holds for a table, or the table is removed.
-    #[doc(hidden)]
     pub async fn until(&self, id: TableId, condition: fn(&Table) -> bool) {
         let holds = || self.get(id).is_none_or(|table| condition(&table));
         self.until_some(|| holds().then_some(())).await;
@@ -98,7 +96,6 @@ impl Tables {
 
     /// All tables, each looked up in its turn. For slow loops, in which [`Tables::all`] would keep
     /// the memory of dropped shards from being freed.
-    #[doc(hidden)]
     pub fn one_by_one(&self) -> impl Iterator<Item = Arc<Table>> {
         let ids = Vec::from_iter(self.map.load().keys().copied());
         ids.into_iter().filter_map(|id| self.get(id))

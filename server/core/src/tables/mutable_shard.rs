@@ -85,7 +85,6 @@ impl MutableShard {
     }
 
     /// The same rows as the copy that was created in the epoch `began`.
-    #[doc(hidden)]
     pub fn renamed(self: Arc<Self>, began: Epoch) -> Arc<Self> {
         if began == self.began {
             return self;
@@ -179,7 +178,6 @@ impl MutableShard {
     }
 
     /// Calls `change` with the locked core, and wakes the requests that wait for it.
-    #[doc(hidden)]
     pub fn change<T>(&self, change: impl FnOnce(&mut Primary) -> T) -> T {
         let mut core = self.core();
         let result = change(&mut core);
@@ -204,7 +202,6 @@ impl MutableShard {
     }
 
     /// Applies what is committed, for entries that no request waits for.
-    #[doc(hidden)]
     pub fn commit(&self) {
         let has_committed = self.change(|core| {
             let before = core.last();
@@ -217,14 +214,12 @@ impl MutableShard {
     }
 
     /// Sets how the tasks that send to the shard's backups are woken, and those that remove them.
-    #[doc(hidden)]
     pub fn set_senders(&self, senders: Vec<Arc<Notify>>, removers: Vec<Arc<Notify>>) {
         *lock(&self.signals.removers) = removers;
         *lock(&self.signals.senders) = senders;
     }
 
     /// Tells the tasks that send to the shard's backups that there may be something to send.
-    #[doc(hidden)]
     pub fn wake_senders(&self) {
         let senders = lock(&self.signals.senders);
         senders.iter().for_each(|sender| sender.notify_one());
@@ -240,7 +235,6 @@ impl MutableShard {
     }
 
     /// Whether a request waits for the shard's backups.
-    #[doc(hidden)]
     pub fn is_awaited(&self) -> bool {
         self.signals.waiting.load(Ordering::Relaxed) > 0
     }
@@ -250,7 +244,6 @@ impl MutableShard {
     ///
     /// # Errors
     /// The log has failed.
-    #[doc(hidden)]
     pub async fn until<T>(
         &self,
         mut check: impl FnMut(&mut Primary) -> Option<T>,
@@ -297,7 +290,6 @@ impl MutableShard {
 
     /// Switches the shard's locked `core` to the store `rows`, which has the same rows. Returns
     /// what [`MutableShard::move_if_empty`] returns.
-    #[doc(hidden)]
     pub fn exchange_rows(
         &self,
         core: &mut Primary,

@@ -17,7 +17,6 @@ pub(crate) type PendingClaim = (Claim, oneshot::Sender<Result<u64, Refusal>>);
 /// The queue of quota requests for the catalogue. It needs no limit of its own: each table has one
 /// request for new rows at a time, and the number of versions being loaded is bounded.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct Claims {
     sender: mpsc::UnboundedSender<PendingClaim>,
     receiver: Mutex<mpsc::UnboundedReceiver<PendingClaim>>,
@@ -44,7 +43,6 @@ impl Claims {
 
 /// The byte quota that all tables of one tenant share.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct ByteQuota {
     limit: AtomicU64,
     claims: Arc<Claims>,

@@ -115,7 +115,6 @@ pub enum Admission<'a> {
 
 impl Allowance {
     /// The allowance of a table whose tenant has this quota.
-    #[doc(hidden)]
     pub fn within(quota: Arc<ByteQuota>) -> Self {
         Self {
             quota: Some(quota),
@@ -291,7 +290,6 @@ impl Allowance {
 
     /// Periodically recounts the table's room and caches it in `reviewed_room`, so that heartbeats
     /// need not lock the shards of a tenant without a quota.
-    #[doc(hidden)]
     pub fn review(&self, table: &Table) {
         let has_quota = self.limited_quota().is_some();
         (table.shards()).for_each(|(_, shard)| shard.core().has_quota = has_quota);
@@ -317,7 +315,6 @@ impl Allowance {
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] if the catalogue does not answer.
-    #[doc(hidden)]
     pub async fn report_replaced(&self, table: &Table, room: Capacity) -> Result<(), Refusal> {
         let first = table.own_shards().find(|(_, local)| local.is_primary());
         let (Some((quota, _)), Some((shard, local))) = (self.limited_quota(), first) else {
@@ -350,7 +347,6 @@ impl Allowance {
     ///
     /// # Errors
     /// [`Refusal::OverQuota`]; [`Refusal::Unavailable`] if the catalogue does not answer.
-    #[doc(hidden)]
     pub async fn claim_version(
         &self,
         table: &Table,

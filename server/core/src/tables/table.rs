@@ -52,12 +52,10 @@ pub struct LocalShard {
     /// The new copy that a move is filling on this node, once it is created.
     pub joiner: Option<JoinerSlot>,
     /// Whether the move only evens out the primaries, so that it can wait.
-    #[doc(hidden)]
     pub is_move_optional: bool,
     /// The id of a removed copy that this node keeps until the replica set is complete.
     pub kept: Option<Epoch>,
     /// Whether that copy has no live one to catch up with.
-    #[doc(hidden)]
     pub is_kept_alone: bool,
 }
 
@@ -150,7 +148,6 @@ pub enum Outage {
 
 impl Outage {
     /// The reason and the remedies, for a shard of this table.
-    #[doc(hidden)]
     pub fn explain(&self, table: &str, is_sealed: bool) -> String {
         let Self::Failed(error) = self else {
             return self.to_string();
@@ -211,17 +208,13 @@ pub struct Table {
     /// Whether some shard has fewer live copies than it should.
     pub lacks_copies: bool,
     /// The copies that each shard should have.
-    #[doc(hidden)]
     pub copies: u32,
     /// The revision of the map.
-    #[doc(hidden)]
     pub revision: Revision,
     /// When this node first heard that `generation` is published.
-    #[doc(hidden)]
     pub published_ms: u64,
     /// When the node's lease was last renewed before it expired; `u64::MAX` if it has not expired
     /// since this map was fetched.
-    #[doc(hidden)]
     pub lapsed_ms: Arc<AtomicU64>,
     /// Whether this node has a part in a move of any shard.
     pub is_moving: bool,
@@ -258,7 +251,6 @@ impl Table {
     }
 
     /// Whether the rows of a sealed version belong on disk, and not in memory.
-    #[doc(hidden)]
     pub fn keeps_on_disk(&self, generation: TableGeneration) -> bool {
         self.rules.on_disk || self.rules.previous_on_disk && generation == self.previous
     }
@@ -339,7 +331,6 @@ impl Table {
     }
 
     /// The regions that clients must no longer read in place or by RDMA.
-    #[doc(hidden)]
     pub fn withdrawn_regions(&self) -> Vec<RegionId> {
         let is_withdrawn = self.check_not_withdrawn(self.previous).is_err();
         let set = self.sealed.get(&self.previous).filter(|_| is_withdrawn);
@@ -348,14 +339,12 @@ impl Table {
     }
 
     /// The epoch of a shard in the newest map that the node has seen.
-    #[doc(hidden)]
     pub fn epoch_of(&self, shard: ShardIndex) -> Epoch {
         let local = self.places.get(shard.0 as usize);
         local.map(|local| local.epoch).unwrap_or_default()
     }
 
     /// The report to the catalogue on this node's copy of a shard of `generation`.
-    #[doc(hidden)]
     pub fn report(
         &self,
         shard: ShardIndex,
@@ -371,14 +360,12 @@ impl Table {
     }
 
     /// The shards whose replica sets list this node.
-    #[doc(hidden)]
     pub fn own_shards(&self) -> impl Iterator<Item = (ShardIndex, &LocalShard)> {
         let all = (0..).map(ShardIndex).zip(&self.places);
         all.filter(|(_, local)| local.mine)
     }
 
     /// Whether the table has this shard, and its replica set lists this node.
-    #[doc(hidden)]
     pub fn owns(&self, shard: ShardIndex) -> bool {
         self.local_shard(shard.0).is_ok()
     }
@@ -449,7 +436,6 @@ impl Table {
     }
 
     /// The refusal of a read that hit a bad block. Clients retry while the block is repaired.
-    #[doc(hidden)]
     pub fn bad_block(&self, shard: u32, bad: &BadBlock) -> Refusal {
         let name = &self.spec.full_name();
         let why = if bad.is_lasting {
@@ -465,7 +451,6 @@ impl Table {
     }
 
     /// Says why a shard is not served, and how to restore it.
-    #[doc(hidden)]
     pub fn outage_line(&self, shard: u32, outage: &Outage) -> String {
         let name = &self.spec.full_name();
         let state = outage.explain(name, self.is_sealed());

@@ -164,7 +164,6 @@ struct Stripe(Mutex<Counted>);
 
 /// The traffic of a node.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct Traffic {
     stripes: Box<[Stripe]>,
     ledger: Mutex<Ledger>,

@@ -182,6 +182,8 @@ pub(super) fn read_record_as<T>(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use mneme_proto::tags::Tag;
 
     use super::*;

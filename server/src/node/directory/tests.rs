@@ -1,5 +1,7 @@
 //! Stored records are read back, in the format of any release, and damage is reported.
 
+use std::assert_matches;
+
 use mneme_proto::ids::Epoch;
 
 use mneme_proto::ids::Revision;

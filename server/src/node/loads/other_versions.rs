@@ -1,7 +1,6 @@
 //! Reads the previous and the staged versions after a start, when the published ones are served.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use mneme_proto::ids::TableGeneration;
 
@@ -48,7 +47,7 @@ impl Loads {
         let shards = files.iter().map(|file| (file, numbers.split(1)));
         let Ok(read) = self.engine.in_bulk(shards, |((shard, file), mut numbers)| {
             let rows = maker.load(version, *shard, file, false, &mut numbers);
-            Ok::<_, Infallible>(rows.map(|rows| (*shard, rows)))
+            Ok::<_, !>(rows.map(|rows| (*shard, rows)))
         });
         let mut held = self.local_copies.held.lock(table.id).await;
         let unread = held.versions.unread(version);

@@ -1,7 +1,6 @@
 //! Sealed versions: loading their files, and dropping the versions that the catalogue has dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -147,7 +146,7 @@ impl Storage {
                 Err(SealedFileError::Pool(_)) if checksum_path(&file.path).exists() => load(true),
                 loaded => loaded,
             };
-            Ok::<_, Infallible>((shard, loaded.map_err(|error| load_error(&file.path, error))))
+            Ok::<_, !>((shard, loaded.map_err(|error| load_error(&file.path, error))))
         });
         let mut first_new = None;
         for (shard, loaded) in read {

@@ -24,7 +24,7 @@ use crate::work::TENANT;
 const PORT: u16 = 7400;
 
 /// How long certificates are valid before and after a history.
-const YEAR: Duration = Duration::from_secs(365 * 86_400);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 
 /// The deadline of a user's call: shorter than many faults, so that calls end in doubt.
 const DEADLINE: Duration = Duration::from_secs(4);

@@ -14,7 +14,7 @@ use crate::world::World;
 use crate::{History, files, work};
 
 /// The virtual time within which a script must end.
-const LENGTH_MAX: Duration = Duration::from_secs(900);
+const LENGTH_MAX: Duration = Duration::from_mins(15);
 
 /// How often a script looks at what it waits for.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);

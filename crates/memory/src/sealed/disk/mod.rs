@@ -85,7 +85,6 @@ impl SharedDisk {
     }
 
     /// Caches up to `bytes` of rows that were read and verified. The current cache is dropped.
-    #[doc(hidden)]
     pub fn keep_hot_rows(&self, bytes: u64) {
         self.hot_bytes.store(bytes, Ordering::Relaxed);
         self.divide(&mut lock(&self.hot_rows));

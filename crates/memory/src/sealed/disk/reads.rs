@@ -161,7 +161,6 @@ impl RowReads {
 
 impl DiskRows {
     /// Copies the hot ones of some rows, each a slot and a row number in `out`. Returns the others.
-    #[doc(hidden)]
     pub fn read_hot(&self, rows: &[(u64, usize)], out: &mut [u8]) -> Vec<(u64, usize)> {
         self.hot_rows
             .load()

@@ -136,7 +136,6 @@ impl TcpConnection {
 
     /// Like [`TcpConnection::send_now`] for a pull, a push or a batch, without an allocation. It
     /// tells the node how much time is `left`. A node of an older wire gets no frame in this way.
-    #[doc(hidden)]
     #[must_use]
     #[inline]
     pub fn send_rows<'p>(
@@ -163,7 +162,6 @@ impl TcpConnection {
     }
 
     /// A second descriptor of the socket. A thread can wait on it while another sends the request.
-    #[doc(hidden)]
     pub fn second_socket(&mut self) -> Option<Arc<OwnedFd>> {
         let Open { second, stream, .. } = self.open();
         if second.is_none() {
@@ -296,7 +294,6 @@ impl SentCall {
     }
 
     /// Like [`SentCall::answer`], but a late call can go on.
-    #[doc(hidden)]
     pub fn wait(&mut self, busy: &BusyPoll, until: Instant) -> Poll<Result<Answer, NetError>> {
         loop {
             let left = until.saturating_duration_since(clock::now());
@@ -314,7 +311,6 @@ impl SentCall {
     }
 
     /// The socket on which the answer will come.
-    #[doc(hidden)]
     #[must_use]
     #[inline]
     pub fn socket(&self) -> Option<BorrowedFd<'_>> {
@@ -324,7 +320,6 @@ impl SentCall {
 
     /// Reads on in the answer to [`TcpConnection::send_rows`]. Without a `task` to wake, it does
     /// not use the runtime.
-    #[doc(hidden)]
     #[inline]
     pub fn poll(
         &mut self,
@@ -339,7 +334,6 @@ impl SentCall {
     }
 
     /// Waits for the answer on the runtime, as [`TcpConnection::call_while_linked`] does.
-    #[doc(hidden)]
     pub async fn answer_by(mut self, deadline: Instant) -> Result<Answer, NetError> {
         let link = self.owed().connection.link.clone();
         let answer = link.while_linked(poll_fn(|task| self.poll_answer(Some(task))));

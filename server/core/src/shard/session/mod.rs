@@ -114,7 +114,6 @@ pub enum SequenceState {
     Ahead(u64),
 }
 
-#[doc(hidden)]
 pub use self::SequenceState as Standing;
 
 /// One session.

@@ -1,5 +1,7 @@
 //! The log between replicas: groups in flight, entries as bytes, repeats, copies.
 
+use std::assert_matches;
+
 use super::*;
 use crate::testing::store;
 use mneme_memory::{MutableWriter, Pool, PoolSpec};

@@ -1,5 +1,7 @@
 //! The shard core against plain models: known numerical results, and exactly-once delivery.
 
+use std::assert_matches;
+
 use super::*;
 use crate::replica::Replica;
 use crate::testing::{adagrad, bytes, part_data, push_part, spec, uniform, wrong_epoch};

@@ -1,5 +1,7 @@
 //! Rows narrower than f32 in the shard core.
 
+use std::assert_matches;
+
 use super::*;
 use mneme_proto::numeric::of_bf16;
 use mneme_proto::schema::Rounding;

@@ -281,7 +281,6 @@ impl RdmaSharing {
         }
     }
 
-    #[doc(hidden)]
     pub async fn tend(&self, tables: &Tables) {
         self.maintain(tables).await;
     }

@@ -22,7 +22,7 @@ const LOOKS: u32 = 20;
 const REPORTED: Duration = Duration::from_secs(3);
 
 /// How long the operator lets the cluster repair itself before it steps in.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_mins(1);
 
 pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
     until_alive(client, ledger).await;

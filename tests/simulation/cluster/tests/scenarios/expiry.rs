@@ -64,7 +64,7 @@ fn a_push_stays_in_doubt_once_its_session_has_expired() {
             scene.strike("operator1", Fault::Deafness).await;
             let outage = async {
                 // The link times out meanwhile, so the answer is never sent again.
-                sleep(Duration::from_secs(60)).await;
+                sleep(Duration::from_mins(1)).await;
                 scene.mend("operator1").await;
             };
             let (pushed, ()) = tokio::join!(add(&table, deadline), outage);

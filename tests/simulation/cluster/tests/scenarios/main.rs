@@ -208,7 +208,7 @@ fn a_restart_of_the_whole_cluster_keeps_all_copies() {
 #[test]
 fn pushes_outlast_their_node_and_apply_once() {
     play(1, 2, async |scene| {
-        let (table, minute) = (create(scene, "t", 1, 1).await, Duration::from_secs(60));
+        let (table, minute) = (create(scene, "t", 1, 1).await, Duration::from_mins(1));
         scene.strike("node1", Fault::Pause).await;
         let outage = async {
             let is_dead = async || {
@@ -375,7 +375,7 @@ fn a_new_region_is_reported_when_the_catalogue_is_back() {
         scene.within(10, "new regions", has_moved).await;
         scene.client.relocate_table("t").await.unwrap();
         scene.strike("member1", Fault::Kill).await;
-        sleep(Duration::from_secs(120)).await;
+        sleep(Duration::from_mins(2)).await;
         scene.mend("member1").await;
         assert_eq!(count(&table).await, 2.0);
         scene.within(10, "the report", has_moved).await;
@@ -542,7 +542,7 @@ fn a_shard_whose_copies_are_both_too_old_is_recovered() {
         for node in &NODES[..2] {
             scene.mend(node).await;
         }
-        sleep(Duration::from_secs(60)).await;
+        sleep(Duration::from_mins(1)).await;
         let moves = scene.client.maintenance_status().await.unwrap().moves;
         assert!(moves.iter().any(|one| one.waits_for.is_some()), "{moves:?}");
         assert!(pull(&table).await.is_err());

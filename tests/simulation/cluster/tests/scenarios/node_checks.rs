@@ -48,7 +48,7 @@ pub(super) async fn granted_reader(scene: &Scene) -> std::path::PathBuf {
         name: "reader".into(),
     };
     let now = mneme_host::clock::wall();
-    let year = Duration::from_secs(365 * 24 * 3600);
+    let year = Duration::from_hours(365 * 24);
     let tenant = Some("red");
     issue_in_tenant(
         &authority,

@@ -282,7 +282,7 @@ async fn longest_pull_beside_a_fleet(scene: &Scene) -> Duration {
     for member in ["member1", "member2", "member3"] {
         scene.strike(member, Fault::SlowProcessor).await;
     }
-    let minute = Duration::from_secs(60);
+    let minute = Duration::from_mins(1);
     let mut config = scene.client.config().clone();
     (config.connect_timeout, config.deadline) = (minute, minute);
     let fleet = async {

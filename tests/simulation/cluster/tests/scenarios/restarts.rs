@@ -124,7 +124,7 @@ fn the_primaries_even_out_around_a_scan_unless_that_is_switched_off() {
             let status = scene.client.maintenance_status().await.unwrap();
             assert_eq!(status.is_rebalancing, !evens, "it waits for the scan");
             // The scan is abandoned.
-            sleep(Duration::from_secs(60)).await;
+            sleep(Duration::from_mins(1)).await;
             assert_eq!(primaries(&table).await, [4, 4]);
         });
     }
