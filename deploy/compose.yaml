@@ -4,7 +4,7 @@
 name: mneme
 
 x-mneme: &mneme
-  image: mneme:0.7.0
+  image: mneme:0.8.0
   # The service `certificates` builds it.
   pull_policy: never
   restart: unless-stopped
@@ -52,7 +52,7 @@ x-client: &client
 services:
   # Makes the authority once, and issues all certificates anew at each start.
   certificates:
-    image: mneme:0.7.0
+    image: mneme:0.8.0
     pull_policy: never
     build: {context: .., dockerfile: deploy/Containerfile}
     user: root

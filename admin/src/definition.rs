@@ -67,7 +67,7 @@ impl Meaning {
         if map.options.columns.is_empty() && self.columns.len() == map.spec.schema.dim() as usize {
             let names = self.columns.join(",");
             let is_too_long = names.len() > COLUMN_NAMES_BYTES_MAX;
-            // Without the grant admin, or in an older cluster, the names are silently not recorded.
+            // Without the grant admin, the names are silently not recorded.
             if let Err(error) = set(TableOptions::COLUMNS, names)
                 && is_too_long
             {

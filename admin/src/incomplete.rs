@@ -5,16 +5,14 @@
 //! then cannot clear the mark.
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, Refusal, TableState};
+use mneme_client::{ClientError, Refusal};
 use mneme_proto::map::TableMap;
 use mneme_proto::table_options::TableOptions;
-use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 
 use crate::error::table_conflict;
 use crate::text::{count, of};
 
-/// The `restore_id` and `reset_at` that a table has while it belongs to this command, if the
-/// cluster records them.
+/// The `restore_id` and `reset_at` that a table has while it belongs to this command.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Mark(Option<(u64, u64)>);
 
@@ -34,21 +32,9 @@ impl Mark {
     /// Marks a table and empties it. This takes the table over from any command that marked it
     /// earlier.
     pub(crate) fn empty(client: &Client, name: &str) -> Result<(Self, Table), ClientError> {
-        if client.has_cluster_version(CLUSTER_VERSION_FIFTH)? {
-            let id = rand::random_range(1..=u64::MAX);
-            let table = client.reset_and_mark(name, id)?;
-            return Ok((Self(Some((id, table.map().options.reset_at))), table));
-        }
-        let was_marked = client.table(name)?.map().options.restoring;
-        client.set_table(name, &[option(TableOptions::RESTORING, true)])?;
-        let reset = client.reset_table(name);
-        if let Err(ClientError::Refused(Refusal::TableState { .. })) = reset
-            && client.table(name)?.state() != TableState::Creating
-        {
-            // The table has been sealed or protected meanwhile, and keeps its rows.
-            client.set_table(name, &[option(TableOptions::RESTORING, was_marked)])?;
-        }
-        Ok((Self(None), reset?))
+        let id = rand::random_range(1..=u64::MAX);
+        let table = client.reset_and_mark(name, id)?;
+        Ok((Self(Some((id, table.map().options.reset_at))), table))
     }
 
     /// Fails if the cached map shows that another command has taken the table over.
@@ -66,7 +52,7 @@ impl Mark {
         }
     }
 
-    /// Whether the mark was cleared without a condition, as clients before 0.7.0 do, and the table
+    /// Whether the mark was cleared without a condition, as `table set` does, and the table
     /// has been neither emptied nor sealed since.
     fn is_cleared(self, map: &TableMap) -> bool {
         let is_own = |(id, reset_at)| id != 0 && reset_at == map.options.reset_at;
@@ -106,9 +92,7 @@ impl Mark {
         more: Vec<(String, String)>,
     ) -> Result<(), ClientError> {
         let mut options = Vec::new();
-        if let Some((id, _)) = self.0
-            && client.has_cluster_version(CLUSTER_VERSION_FIFTH)?
-        {
+        if let Some((id, _)) = self.0 {
             options.push(option(TableOptions::IF_RESTORE_ID, id));
         }
         options.push(option(TableOptions::RESTORING, false));

@@ -65,8 +65,6 @@ pub use bundles::{
 pub use definition::{Definition, Meaning};
 pub use engram::{EngramExport, EngramImport};
 pub use erase::{Erase, Erased, ErasedTable};
-/// The name of [`AdminError`] up to release 0.6.0.
-pub use error::AdminError as ImportError;
 pub use error::{AdminError, ExportError, Refused};
 pub use export::{Export, Exported};
 pub use import::{Import, Imported};

@@ -46,9 +46,6 @@ pub const PREVIEW_ROWS: u64 = 5;
 /// The number of values per row in a dry run's text output. Its JSON has all of them.
 pub const PREVIEW_VALUES: usize = 8;
 
-/// Unused. It is kept because it is released API.
-pub const VERIFY_DEADLINE: Duration = Duration::from_mins(1);
-
 /// The concurrent requests of a snapshot, restore or verification, per node or local directory.
 /// With several in flight, reading, hashing and disk waits overlap.
 pub const SNAPSHOT_REQUESTS_PER_NODE: usize = 4;
@@ -91,9 +88,6 @@ pub const SNAPSHOT_ROUND_TABLES_MAX: usize = 64;
 /// (lane) takes a thread and two of the usual 1024 file descriptors.
 pub(crate) const SNAPSHOT_ROUND_LANES_HERE_MAX: usize = 256;
 
-/// The most bytes that one shard's entry adds to a snapshot's manifest.
-pub(crate) const MANIFEST_SHARD_BYTES_MAX: usize = 384;
-
 /// How often a client that writes a snapshot sends the nodes a keep-alive. A node that is holding
 /// pushes back for the snapshot aborts it after three seconds without one.
 pub const LANES_RENEWED_EVERY: Duration = Duration::from_millis(500);
@@ -127,10 +121,6 @@ pub(crate) const REBUILD_NOTICED_WITHIN: Duration = Duration::from_secs(3);
 
 /// How long a merge asks for another copy of its base. A dead node's lease ends within 2.5 s.
 pub(crate) const FAIL_OVER_WITHIN: Duration = Duration::from_secs(10);
-
-/// How often nodes got a keep-alive from the loads of releases up to 0.5.0. A
-/// [`Loader`](mneme_client::Loader) now renews its load itself.
-pub const LOAD_RENEWED_EVERY: Duration = Duration::from_secs(30);
 
 /// How long an import waits for Redis to accept its connection.
 pub const REDIS_CONNECT_WITHIN: Duration = Duration::from_secs(10);

@@ -5,7 +5,6 @@ use std::time::Instant;
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Maintenance, MaintenanceStatus, MoveCause, MoveGroup, Refusal};
 use mneme_proto::tenant::split_name;
-use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 
 use crate::limits::{HEARTBEAT_AWAITED_MAX, MOVES_BLOCKED_MAX};
 
@@ -148,10 +147,6 @@ pub fn set_cluster(
     let Some(evens) = even_primaries else {
         return client.maintain(change);
     };
-    if client.maintenance_status()?.version < CLUSTER_VERSION_FOURTH {
-        let refusal = Refusal::needs_cluster_version("even-primaries", CLUSTER_VERSION_FOURTH);
-        return Err(refusal.into());
-    }
     let nothing = Maintenance::Set {
         repair_after_ms: None,
         copy_bytes_per_s: None,

@@ -1,9 +1,8 @@
 //! The command line as a library: the binary `mneme` runs it, and so does the Python package.
 //!
 //! * [`run`]: runs one command line.
-//! * [`client_config`]: how clients find their cluster. [`reports`]: what commands print as JSON.
-//! * [`imports`]: imports files into tables, like `mneme import`. [`exports`]: the reverse.
-//! * [`files`]: the crate `mneme_files`. [`limits`]: every bound of the command line.
+//! * [`client_settings`]: how clients find their cluster.
+//! * [`limits`]: every bound of the command line.
 //!
 //! Internal modules: `cli` parses and dispatches; `settings` adds options from the environment and
 //! a file; `commands` has one module per command; `cluster` runs a whole cluster in one process for
@@ -25,19 +24,14 @@ mod cgroup;
 mod cli;
 mod cluster;
 mod commands;
-pub mod exports;
 mod failure;
-pub mod imports;
 mod interrupt;
 pub mod limits;
 mod log;
 mod members;
 mod output;
-pub mod reports;
 mod serving;
 mod settings;
 
 pub use cli::run;
-pub use mneme_files as files;
-pub use settings::default_client_config as client_config;
 pub use settings::default_client_settings as client_settings;

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::builder::{FalseyValueParser, PathBufValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, Command};
+use mneme_client::ClientSettings;
 use mneme_client::discovery::{last_dev, last_dev_record, user_dir};
-use mneme_client::{ClientConfig, ClientSettings};
 use mneme_proto::repository::check_local;
 
 /// Keys of the file that configure clients rather than stand for an option.
@@ -131,16 +131,8 @@ pub fn client_settings(named: Option<&ConfigFile>) -> anyhow::Result<ClientSetti
     ConfigFile::load(&path)?.client()
 }
 
-/// A client's configuration: of `file`, else of the file that `MNEME_CONFIG` names, else of the
-/// last `mneme dev`.
-///
-/// # Errors
-/// No file is named and no `mneme dev` has run, or the file is unreadable or invalid.
-pub fn default_client_config(file: Option<&Path>) -> anyhow::Result<ClientConfig> {
-    Ok(default_client_settings(file)?.config)
-}
-
-/// Like [`client_config`](crate::client_config), with the settings that a `ClientConfig` lacks.
+/// A client's settings: of `file`, else of the file that `MNEME_CONFIG` names, else of the last
+/// `mneme dev`.
 ///
 /// # Errors
 /// No file is named and no `mneme dev` has run, or the file is unreadable or invalid.

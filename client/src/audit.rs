@@ -35,12 +35,10 @@ impl Table {
             .ask(CatalogueRequest::NoteExport { table }, deadline)
             .await
         {
-            // An older catalogue logs no exports. The export itself reports the other refusals.
+            // The export itself reports these refusals.
             Ok(_)
             | Err(ClientError::Refused(
-                Refusal::Version { .. }
-                | Refusal::NotPermitted { .. }
-                | Refusal::UnknownTable { .. },
+                Refusal::NotPermitted { .. } | Refusal::UnknownTable { .. },
             )) => {}
             Err(error) => tracing::warn!(%error, "the audit log may lack this export"),
         }

@@ -29,14 +29,13 @@ impl Client {
             tables,
             backup,
         });
-        match self.ask_catalogue(request).await {
-            Ok(_) | Err(ClientError::Refused(Refusal::Version { .. })) => {}
-            Err(error) => tracing::warn!(%error, "`table describe` may not show this snapshot"),
+        if let Err(error) = self.ask_catalogue(request).await {
+            tracing::warn!(%error, "`table describe` may not show this snapshot");
         }
     }
 
-    /// The time of the last erasure of a dropped table. It is 0 if there was none, if the cluster
-    /// does not record it, or if this client may not create such a table.
+    /// The time of the last erasure of a dropped table. It is 0 if there was none, or if this
+    /// client may not create such a table.
     #[blocking(hidden)]
     pub(crate) async fn dropped_erasure(&self, spec: &TableSpec) -> Result<u64, ClientError> {
         let table = (spec.tenant.clone(), spec.name.clone());
@@ -46,9 +45,7 @@ impl Client {
         {
             Ok(CatalogueResponse::DroppedErasure(erased_ms)) => Ok(erased_ms),
             Ok(other) => Err(unexpected(&other)),
-            Err(ClientError::Refused(
-                Refusal::Version { .. } | Refusal::PermissionDenied { .. },
-            )) => Ok(0),
+            Err(ClientError::Refused(Refusal::PermissionDenied { .. })) => Ok(0),
             Err(error) => Err(error),
         }
     }
@@ -94,11 +91,9 @@ impl Table {
         let cluster = self.cluster();
         let table = TableRef::Id(self.id());
         let request = CatalogueRequest::LastSnapshot { table };
-        match cluster.ask(request, cluster.deadline(None)).await {
-            Ok(CatalogueResponse::LastSnapshot(last)) => Ok(last),
-            Ok(other) => Err(unexpected(&other)),
-            Err(ClientError::Refused(Refusal::Version { .. })) => Ok(LastSnapshot::Unknown),
-            Err(error) => Err(error),
+        match cluster.ask(request, cluster.deadline(None)).await? {
+            CatalogueResponse::LastSnapshot(last) => Ok(last),
+            other => Err(unexpected(&other)),
         }
     }
 }

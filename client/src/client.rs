@@ -15,7 +15,6 @@ use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, Optimizer, TableKind, TableSpec};
 use mneme_proto::tenant::split_name;
-use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 
 use crate::cluster::{ClusterLinks, done, unexpected};
 use crate::config::ClientConfig;
@@ -197,11 +196,6 @@ impl Client {
         }
         let mut spec = spec.with_name_split();
         spec.validate().map_err(Refusal::from)?;
-        // An older catalogue would not see the option.
-        let needed = CLUSTER_VERSION_FOURTH;
-        if spec.optimizer.catches_up() && !self.has_cluster_version(needed).await? {
-            return Err(Refusal::needs_cluster_version("step=catch_up", needed).into());
-        }
         let deadline = self.0.cluster.deadline(None) + initialization_time(&spec);
         let mut settings = options.table_options_for(&spec).map_err(Refusal::from)?;
         let wanted = spec.clone();
@@ -518,26 +512,20 @@ impl Client {
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn list_copies(&self) -> Result<Vec<TableCopies>, ClientError> {
-        match self.ask_catalogue(CatalogueRequest::ListCopies).await {
-            Ok(CatalogueResponse::Copies(tables)) => Ok(tables),
-            Ok(other) => Err(unexpected(&other)),
-            // A cluster of release 0.2.0 or older has no replicated tables.
-            Err(ClientError::Refused(Refusal::Version { .. })) => Ok(Vec::new()),
-            Err(error) => Err(error),
+        match self.ask_catalogue(CatalogueRequest::ListCopies).await? {
+            CatalogueResponse::Copies(tables) => Ok(tables),
+            other => Err(unexpected(&other)),
         }
     }
 
-    /// The problems of nodes, and of the tables that this client may read. A cluster of release
-    /// 0.3.0 or older reports none.
+    /// The problems of nodes, and of the tables that this client may read.
     ///
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn health(&self) -> Result<ClusterHealth, ClientError> {
-        match self.ask_catalogue(CatalogueRequest::Health).await {
-            Ok(CatalogueResponse::Health(health)) => Ok(health),
-            Ok(other) => Err(unexpected(&other)),
-            Err(ClientError::Refused(Refusal::Version { .. })) => Ok(ClusterHealth::default()),
-            Err(error) => Err(error),
+        match self.ask_catalogue(CatalogueRequest::Health).await? {
+            CatalogueResponse::Health(health) => Ok(health),
+            other => Err(unexpected(&other)),
         }
     }
 

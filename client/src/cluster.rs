@@ -2,7 +2,7 @@
 //!
 //! All table operations use these links, but this module knows nothing about tables.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -57,7 +57,7 @@ pub(crate) struct ClusterLinks {
     pub(crate) resets: AtomicU64,
     counts: Mutex<ClientCounts>,
     pub(crate) joint_counts: JointCounts,
-    used_tenants: Mutex<BTreeMap<String, Option<String>>>,
+    used_tenants: Mutex<BTreeSet<String>>,
     is_closed: AtomicBool,
 }
 
@@ -150,9 +150,8 @@ impl ClusterLinks {
         })
     }
 
-    /// Locks the map of the tenants in which this client has created tables. The value is a warning
-    /// if that created the tenant too, until `Client::take_warnings` removes the warning.
-    pub(crate) fn used_tenants(&self) -> MutexGuard<'_, BTreeMap<String, Option<String>>> {
+    /// Locks the set of the tenants in which this client has created tables.
+    pub(crate) fn used_tenants(&self) -> MutexGuard<'_, BTreeSet<String>> {
         lock(&self.used_tenants)
     }
 

@@ -51,7 +51,7 @@ impl CreateOptions {
         /// version until the option `protect` is set to `false` ([`Client::set_table`]).
         pub const fn protected(protected: bool) => protected;
         /// Whether the table is protected, but still takes new versions once it is sealed, and can
-        /// be restored. It needs cluster version 4.
+        /// be restored.
         pub const fn protected_from_drop(protected: bool) => protected;
         /// Whether the table's ids are [signed](TableOptions::signed_keys). It needs cluster
         /// version 4.
@@ -83,7 +83,7 @@ impl CreateOptions {
         /// Sets the number of copies below which a shard refuses pushes. The default is 1.
         pub const fn min_replicas(min_replicas: u32) => Some(min_replicas);
         /// Places each copy of the table on exactly this many nodes, so that a pull asks no more.
-        /// By default the table's size decides. It needs cluster version 3.
+        /// By default the table's size decides.
         pub const fn nodes(nodes: Option<u32>) => nodes;
         /// Sets which keys of a hashed table get a row, and which rows it removes.
         pub const fn retention(retention: Retention) => retention;

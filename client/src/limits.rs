@@ -82,9 +82,6 @@ pub const READS_MAX: u32 = 3;
 /// The client notices a table's new version within about twice this time.
 pub const TENDED_EVERY: Duration = Duration::from_millis(20);
 
-/// Unused. It remains for programs that name it.
-pub const TENDED_TURNS: u32 = 16;
-
 /// After jobs have kept their thread busy for this long, the background thread drives the links.
 pub(crate) const JOB_BURST_MAX: Duration = Duration::from_millis(1);
 
@@ -231,9 +228,6 @@ pub(crate) const SHARED_PUSH_LATE_AFTER: Duration = Duration::from_millis(10);
 /// For how long after a late frame a node's small pushes share frames only within a shard. While
 /// the node stays slow, each further late frame renews this.
 pub(crate) const PUSHES_APART_FOR: Duration = Duration::from_millis(100);
-
-/// Unused. It remains for programs that name it.
-pub const JOINT_SLOW_AFTER: Duration = Duration::from_millis(20);
 
 /// The target size of the rows that one pull frame requests. It amortizes the frame's fixed costs
 /// without holding up the node's other callers. Smaller frames were measured to be slower, although

@@ -57,10 +57,10 @@ impl Client {
     }
 
     /// Sets whether the cluster evens out its primaries after a node has returned, as it does by
-    /// default. It needs the role `admin` and cluster version 4.
+    /// default. It needs the role `admin`.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] in an older cluster; [`ClientError::Catalogue`].
+    /// [`ClientError::Refused`]; [`ClientError::Catalogue`].
     pub async fn set_even_primaries(&self, evens: bool) -> Result<MaintenanceStatus, ClientError> {
         self.ask_status(CatalogueRequest::EvenPrimaries(evens))
             .await
@@ -128,7 +128,7 @@ impl Client {
     }
 }
 
-/// Takes the tenant out of `TENANT/TABLE`. A catalogue of release 0.3.0 sends the name alone.
+/// Takes the tenant out of `TENANT/TABLE`.
 fn take_tenant(name: &mut String) -> Option<String> {
     let (tenant, bare) = name.split_once('/')?;
     let tenant = tenant.to_owned();

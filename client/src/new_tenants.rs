@@ -1,6 +1,4 @@
 //! Warns when creating a table implicitly creates its tenant, whose name may be mistyped.
-//!
-//! Released programs create tables in tenants that nobody has created, so that is not refused.
 
 use mneme_proto::schema::TableSpec;
 use mneme_proto::tenant::{TENANT_DEFAULT, TenantLimits};
@@ -16,25 +14,22 @@ impl Client {
         let tenant = &spec.tenant;
         // The catalogue refuses a certificate whose tenant was not created.
         let has_tenant = cluster.endpoint.identity().certificate().tenant.is_some();
-        if tenant == TENANT_DEFAULT || has_tenant || cluster.used_tenants().contains_key(tenant) {
+        if tenant == TENANT_DEFAULT || has_tenant || cluster.used_tenants().contains(tenant) {
             return;
         }
         // The table was created, so a failure of this check must not fail the call.
         let Ok(is_new) = self.is_new_tenant(tenant).await else {
             return;
         };
-        let warning = is_new.then(|| {
-            format!(
+        if is_new {
+            tracing::warn!(
                 "table '{}' is the first of tenant '{tenant}', which nobody has created, so it has \
                  no quota and no admins: drop the table if that name is mistyped, or have an admin \
                  run `mneme tenant create {tenant}`",
                 spec.full_name()
-            )
-        });
-        if let Some(warning) = &warning {
-            tracing::warn!("{warning}");
+            );
         }
-        cluster.used_tenants().insert(tenant.clone(), warning);
+        cluster.used_tenants().insert(tenant.clone());
     }
 
     async fn is_new_tenant(&self, name: &str) -> Result<bool, ClientError> {
@@ -44,13 +39,5 @@ impl Client {
         }
         let tables = self.list_tables().await?;
         Ok(tables.iter().filter(|t| t.spec.tenant == name).count() == 1)
-    }
-
-    /// Takes the warnings about new tenants, for bindings that do not show this crate's log.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn take_warnings(&self) -> Vec<String> {
-        let mut tenants = self.cluster().used_tenants();
-        tenants.values_mut().filter_map(Option::take).collect()
     }
 }

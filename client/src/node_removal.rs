@@ -81,7 +81,7 @@ impl Client {
     }
 
     /// Asks the catalogue, and turns any refusal into `None`. Refusals are expected if the table
-    /// was dropped meanwhile, or if the cluster runs an earlier release.
+    /// was dropped meanwhile.
     async fn ask_if_known(
         &self,
         request: CatalogueRequest,

@@ -53,7 +53,7 @@ impl Client {
     }
 
     /// Asks `nodes` for their clients. A node's result is `None` if it has not answered `within`
-    /// this time, or is of release 0.3.0 or older.
+    /// this time.
     #[blocking(hidden)]
     pub(crate) async fn clients_of(
         &self,

@@ -213,8 +213,7 @@ fn host_memory_bytes() -> Option<u64> {
 pub struct PushSettings {
     /// The step's number, the deadline and the path.
     pub options: PushOptions,
-    /// The learning rate of this gradient, in place of the table's. A node of release 0.2.0 or
-    /// earlier gets no such push, which fails with [`crate::Refusal::Version`].
+    /// The learning rate of this gradient, in place of the table's.
     pub lr: Option<f64>,
     /// For a restore: each row and its state are followed by the row's age and count.
     #[doc(hidden)]

@@ -43,11 +43,9 @@ impl Client {
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn read_only_repositories(&self) -> Result<Vec<String>, ClientError> {
-        match self.ask_catalogue(CatalogueRequest::ListReadOnly).await {
-            Ok(CatalogueResponse::ReadOnly(all)) => Ok(all),
-            Ok(other) => Err(unexpected(&other)),
-            Err(ClientError::Refused(Refusal::Version { .. })) => Ok(Vec::new()),
-            Err(error) => Err(error),
+        match self.ask_catalogue(CatalogueRequest::ListReadOnly).await? {
+            CatalogueResponse::ReadOnly(all) => Ok(all),
+            other => Err(unexpected(&other)),
         }
     }
 

@@ -18,12 +18,9 @@ impl Client {
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn tenants(&self) -> Result<Vec<TenantStatus>, ClientError> {
-        match self.ask_about_tenants(TenantRequest::List).await {
-            Ok(CatalogueResponse::Tenants(tenants)) => Ok(tenants),
-            Ok(other) => Err(unexpected(&other)),
-            // A cluster of release 0.2.0 or older keeps no records of tenants.
-            Err(ClientError::Refused(Refusal::Version { .. })) => Ok(Vec::new()),
-            Err(error) => Err(error),
+        match self.ask_about_tenants(TenantRequest::List).await? {
+            CatalogueResponse::Tenants(tenants) => Ok(tenants),
+            other => Err(unexpected(&other)),
         }
     }
 
@@ -103,10 +100,7 @@ impl Client {
             table: table.into(),
             bytes,
         };
-        match self.ask_about_tenants(request).await {
-            Ok(_) | Err(ClientError::Refused(Refusal::Version { .. })) => Ok(()),
-            Err(error) => Err(error),
-        }
+        self.ask_about_tenants(request).await.map(drop)
     }
 
     /// Checks that the nodes have enough memory for a table. [`Client::status`] hides free memory

@@ -207,8 +207,8 @@ impl Table {
             };
             let is_away = node.link.local.offer().is_none();
             match node.add_to(&mut view).await {
-                // A silent or older remote node matters only if no other node has its shards.
-                Err(why) if is_away && grants_no_lease(&why) => fault = Some(why),
+                // A silent remote node matters only if no other node has its shards.
+                Err(why @ ClientError::Unavailable(_)) if is_away => fault = Some(why),
                 // Another copy may be in a pool that has views.
                 Err(why @ ClientError::Refused(Refusal::Mode { .. })) if !is_partial => {
                     fault = Some(why);
@@ -222,13 +222,6 @@ impl Table {
             _ => Ok(view),
         }
     }
-}
-
-const fn grants_no_lease(error: &ClientError) -> bool {
-    matches!(
-        error,
-        ClientError::Unavailable(_) | ClientError::Refused(Refusal::Version { .. })
-    )
 }
 
 /// Why a shard is not in a view.
@@ -277,13 +270,10 @@ impl ViewedNode<'_> {
             return self.hold_by_lease(view, None).await;
         }
         // This refusal reveals that the shards are in a `dax:` pool, which the map does not show.
-        let refusal = match self.hold_by_connection(view).await {
-            Err(refusal @ ClientError::Refused(Refusal::Mode { .. })) => refusal,
-            result => return result,
-        };
-        match self.hold_by_lease(view, Some(&self.session().await?)).await {
-            // A node of release 0.3.0 grants no lease.
-            Err(ClientError::Refused(Refusal::Version { .. })) => Err(refusal),
+        match self.hold_by_connection(view).await {
+            Err(ClientError::Refused(Refusal::Mode { .. })) => {
+                self.hold_by_lease(view, Some(&self.session().await?)).await
+            }
             result => result,
         }
     }
@@ -439,7 +429,7 @@ impl Client {
         let deadline = clock::now() + within;
         let mut holders = match control(&link, PathChoice::Quic, &request, deadline).await {
             Ok(NodeResponse::Holders(holders)) => holders,
-            // A node of an earlier release has no views.
+            // The caller may not see them, or the table has been dropped.
             Err(NodeFault::Refused(why)) if !why.is_transient() => Vec::new(),
             Ok(_) => Vec::new(),
             Err(why) => return Err(why),

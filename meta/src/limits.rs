@@ -78,8 +78,6 @@ pub const SNAPSHOT_PIECE_BYTES: usize = 1 << 20;
 /// The largest Raft snapshot that a member accepts: ten times what the largest cluster needs.
 pub const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
 
-pub use self::MESSAGE_BYTES_MAX as LETTER_BYTES_MAX;
-
 /// The largest message: one frame.
 pub const MESSAGE_BYTES_MAX: usize = mneme_proto::limits::FRAME_BODY_BYTES_MAX as usize;
 
@@ -126,8 +124,6 @@ pub(crate) const VOTER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 /// The timeout of a ping to another member.
 pub const PING_WAIT: Duration = Duration::from_millis(500);
 
-pub use self::READY_POLL_INTERVAL as SETTLE_INTERVAL;
-
 /// The polling interval while a member waits for its group to be ready.
 pub const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -141,6 +137,10 @@ pub const ENTRIES_AT_ONCE: u64 = 32;
 
 /// How long a restarted member waits for the members named by `--join` to report their cluster id.
 pub const SEEDS_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a member of an old cluster waits for an answer from each of its other processes, before
+/// it takes them for stopped. It covers one lost packet of the handshake.
+pub const OLD_PROCESS_WAIT: Duration = Duration::from_secs(2);
 
 /// How often a joining member repeats its request.
 pub const OFFER_INTERVAL: Duration = Duration::from_secs(1);
@@ -410,9 +410,6 @@ pub const TENANT_USAGE_KEPT: Duration = Duration::from_millis(250);
 
 /// How long a change of a tenant waits for nodes that are slow to confirm it: four heartbeats.
 pub const TENANT_CHANGE_WAIT: Duration = Duration::from_secs(2);
-
-/// Unused, and kept because a release exported it.
-pub const TENANT_CHANGE_LOOK: Duration = Duration::from_millis(20);
 
 /// The fraction of a tenant's rate limit that is split equally among all nodes, even idle ones.
 pub const RATE_FLOOR_PART: f64 = 0.01;

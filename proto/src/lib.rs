@@ -5,8 +5,8 @@
 //! reads no clock. What it promises: decoding checks every length against [`limits`] before
 //! anything is allocated (I-12), and encodings are fixed by golden bytes in `tests/api/golden`.
 //!
-//! The sources lie in four folders, each of which imports only those before it: `rows`, `frames`,
-//! `messages` and [`released`]. Their modules are all reached from the crate's root.
+//! The sources lie in three folders, each of which imports only those before it: `rows`, `frames`
+//! and `messages`. Their modules are all reached from the crate's root.
 
 #![forbid(unsafe_code)]
 
@@ -17,7 +17,6 @@ pub mod limits;
 mod messages;
 pub mod packed;
 pub mod readable;
-pub mod released;
 mod rows;
 pub mod since;
 pub mod tags;
@@ -31,10 +30,7 @@ pub use messages::{
     maintenance, map, member, moves, quota, rdma, records, recovery, refusal, repository,
     revocation, scrub, snapshot, status, table_options, tenant, traffic, words,
 };
-pub use messages::{bundle, map_update, publish, refusal_code};
-use released::frozen;
-pub use released::{first_version, wire4, wire5, wire6};
-pub use released::{translation, wire1, wire2, wire3};
+pub use messages::{bundle, first_version, map_update, publish, refusal_code};
 pub use rows::{conversion, pooling};
 pub use rows::{
     dense, dtype, engram, init, layout, medium, mix64, numeric, optimizer, quantization, retention,

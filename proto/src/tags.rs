@@ -9,8 +9,7 @@
 //! ```
 //!
 //! A field occurs many times in a message that has a list, so each value names its occurrence.
-//! Default values are left out, and so is an empty section. An archive is read from its end, so
-//! releases up to 0.4.0 never see the section, not even that of a map within an answer.
+//! Default values are left out, and so is an empty section.
 //!
 //! To add a field at any depth, declare the next free [`Tag`] in this file, and mark the field:
 //!
@@ -27,7 +26,6 @@
 use std::cell::RefCell;
 use std::mem::{ManuallyDrop, replace};
 
-use bytes::Bytes;
 use rkyv::Place;
 use rkyv::rancor::{Fallible, ResultExt, Source};
 use rkyv::util::AlignedVec;
@@ -233,16 +231,6 @@ pub fn cluster_version(message: &[u8]) -> u32 {
     Section::of(message).map_or(0, |section| section.cluster_version())
 }
 
-/// Turns the archive of a release without tags into a message, whatever bytes it begins with.
-#[must_use]
-pub fn untagged(archive: Bytes) -> Bytes {
-    if archive.starts_with(MAGIC) {
-        Bytes::from_owner(Section::default().prepend_to(align(&archive)))
-    } else {
-        archive
-    }
-}
-
 impl<const NUMBER: u16, const CLUSTER_VERSION: u32> Tag<NUMBER, CLUSTER_VERSION> {
     /// Counts an occurrence of the field, and calls `visit` with its number. Returns the default if
     /// no section is in use.
@@ -370,17 +358,16 @@ pub(crate) mod tests {
     use super::*;
     use crate::codec::{self, Message};
     use crate::control::{CatalogueRequest, CatalogueResponse};
-    use crate::first_version::check_request;
+    use crate::first_version::{Server, check_request};
     use crate::frame::FrameKind;
     use crate::map::TableMap;
     use crate::packed::Packed;
     use crate::refusal::Refusal;
-    use crate::translation::Server;
 
-    pub(crate) type AddedOption = Tag<60_000, 3>;
+    pub(crate) type AddedOption = Tag<60_000, 6>;
     pub(crate) type AddedField = Tag<60_001>;
 
-    /// The messages of a golden file, as release 0.4.0 has encoded them.
+    /// The messages of a golden file, as release 0.7.0 has encoded them.
     pub(crate) fn released<T: Message>(mut file: &[u8]) -> Vec<T> {
         let mut messages = Vec::new();
         while let Some((length, rest)) = file.split_first_chunk() {
@@ -393,7 +380,7 @@ pub(crate) mod tests {
         messages
     }
 
-    /// Decodes as the releases without tags do.
+    /// Decodes as a reader that knows no tag.
     fn decode_as_released<T: Message>(bytes: &[u8]) -> T {
         rkyv::from_bytes::<T, Error>(&codec::align(bytes)).unwrap()
     }
@@ -409,7 +396,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_request_gains_a_field_that_older_servers_skip() {
-        let requests = released(include_bytes!("../golden/catalogue_request_v4.bin"));
+        let requests = released(include_bytes!("../golden/catalogue_request_v7.bin"));
         let list = |added: &str| CatalogueRequest::ListMoves {
             with_rebalance: true,
             added: added.into(),
@@ -417,15 +404,15 @@ pub(crate) mod tests {
         assert!(requests.contains(&list("")));
         let bytes = list("new").to_bytes();
         assert_eq!(CatalogueRequest::from_bytes(&bytes), Ok(list("new")));
-        assert_eq!(send(&list("new"), 3), Ok(()));
+        assert_eq!(send(&list("new"), 7), Ok(()));
         assert_eq!(decode_as_released::<CatalogueRequest>(&bytes), list(""));
         assert_eq!(list("new").to_required_bytes()[..], list("").to_bytes());
     }
 
     #[test]
     fn a_table_gains_an_option_that_no_older_server_is_sent() {
-        let mut create = released(include_bytes!("../golden/create_table_v4.bin")).remove(0);
-        assert_eq!(send(&create, 4), Ok(()));
+        let mut create = released(include_bytes!("../golden/create_table_v7.bin")).remove(0);
+        assert_eq!(send(&create, 7), Ok(()));
         let CatalogueRequest::CreateTable { options, .. } = &mut create else {
             panic!("{create:?}");
         };
@@ -435,19 +422,14 @@ pub(crate) mod tests {
             CatalogueRequest::from_bytes(&create.to_bytes()).unwrap(),
             create
         );
-        assert_eq!(cluster_version(&create.to_bytes()), 3);
-        assert_eq!(send(&create, 5), Ok(()));
-        for version in 1..5 {
-            assert!(matches!(
-                send(&create, version),
-                Err(Refusal::Version { .. })
-            ));
-        }
+        assert_eq!(cluster_version(&create.to_bytes()), 6);
+        assert_eq!(send(&create, 8), Ok(()));
+        std::assert_matches!(send(&create, 7), Err(Refusal::Version { .. }));
     }
 
     #[test]
     fn every_client_reads_the_map_of_a_table_with_a_new_option() {
-        let old: TableMap = released(include_bytes!("../golden/table_map_v4.bin")).remove(0);
+        let old: TableMap = released(include_bytes!("../golden/table_map_v7.bin")).remove(0);
         let mut new = old.clone();
         new.options.added = Some(7);
         let map = new.to_bytes();
@@ -503,9 +485,8 @@ pub(crate) mod tests {
     fn bytes_of_a_user_are_never_taken_for_a_section() {
         let value = codec::encode(&item((String::new(), 7, true))).to_vec();
         assert_eq!(codec::decode(&codec::encode(&value)), Ok(value.clone()));
-        let of_older_peer = Bytes::from_owner(rkyv::to_bytes::<Error>(&value).unwrap());
-        assert!(of_older_peer.starts_with(MAGIC));
-        assert_eq!(codec::decode(&untagged(of_older_peer)), Ok(value));
+        let archive = rkyv::to_bytes::<Error>(&value).unwrap();
+        assert!(archive.starts_with(MAGIC));
     }
 
     /// I-12.

@@ -1,21 +1,20 @@
 //! Versions of what crosses a wire or a disk. A mismatch is an explicit error, never a guess.
 
-/// Version of frames and control messages. No release speaks it yet, so it may still change: see
-/// [`released`](crate::released).
-pub const WIRE_VERSION: u16 = 7;
+/// Version of frames and control messages. No release speaks it yet, so it may still change.
+pub const WIRE_VERSION: u16 = 8;
 
-/// The oldest version that clients may still speak: [`wire1`](crate::wire1).
-pub const WIRE_VERSION_MIN: u16 = 1;
+/// The oldest version that peers may still speak, that of release 0.7.0.
+pub const WIRE_VERSION_MIN: u16 = 7;
 
-/// ALPN of data and control connections; carries the version.
-pub const ALPN: &[u8] = b"mneme/7";
+/// The ALPN name of [`WIRE_VERSION`].
+pub const ALPN: &[u8] = b"mneme/8";
 
 /// Version of a region's header page and slab layout.
 pub const LAYOUT_VERSION: u32 = 1;
 
 /// Version of the catalogue's log entries and snapshots. No release writes it yet, so it may still
 /// change: see `meta/src/log_store/format.rs`.
-pub const CATALOGUE_VERSION: u32 = 8;
+pub const CATALOGUE_VERSION: u32 = 9;
 
 /// The first catalogue format whose records have tagged fields.
 pub const CATALOGUE_VERSION_TAGGED: u32 = 6;
@@ -39,9 +38,13 @@ pub const CLUSTER_VERSION_THIRD: u32 = 3;
 /// The fourth cluster version: wire 6, catalogue 7, and all else that release 0.6.0 has added.
 pub const CLUSTER_VERSION_FOURTH: u32 = 4;
 
-/// The fifth cluster version: wire 7, catalogue 8, and all else that is newer than release 0.6.0.
+/// The fifth cluster version: wire 7, catalogue 8, and all else that release 0.7.0 has added.
+/// It is the oldest one in which this release serves; the earlier ones occur in stored logs.
 pub const CLUSTER_VERSION_FIFTH: u32 = 5;
+
+/// The sixth cluster version: wire 8, catalogue 9, and all else that is newer than release 0.7.0.
+pub const CLUSTER_VERSION_SIXTH: u32 = 6;
 
 /// The cluster versions that this release speaks.
 pub const CLUSTER_VERSIONS: std::ops::RangeInclusive<u32> =
-    CLUSTER_VERSION_FIRST..=CLUSTER_VERSION_FIFTH;
+    CLUSTER_VERSION_FIFTH..=CLUSTER_VERSION_SIXTH;

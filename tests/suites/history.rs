@@ -279,7 +279,7 @@ fn a_backup_fills_an_empty_cluster_and_leaves_the_grants() {
 /// At the new catalogue's version, a cluster whose upgrade is unfinished would shut out its nodes.
 #[test]
 fn a_rebuild_does_not_finalize_an_upgrade() {
-    let older = "export MNEME_TEST_CLUSTER_VERSION=2";
+    let older = "export MNEME_TEST_CLUSTER_VERSION=5";
     let mut fleet = Fleet::start(&[]);
     fleet.meta.kill();
     fleet.wipe_member(1);
@@ -291,12 +291,11 @@ fn a_rebuild_does_not_finalize_an_upgrade() {
     fleet.start_again(0);
     until_awaited(&fleet, 1);
     fleet.ok("catalogue rebuild");
-    assert_eq!(fleet.ok("cluster show")["cluster_version"], 2);
+    assert_eq!(fleet.ok("cluster show")["cluster_version"], 5);
     fleet.nodes[0].line("ready");
-    fleet.refused("bundle begin ranker", &["a bundle", "cluster finalize"]);
-    wait_until(SOON, "cluster version 5", || {
+    wait_until(SOON, "cluster version 6", || {
         let finalized = fleet.mneme().run("cluster finalize --json");
-        finalized.code == 0 && finalized.json()["cluster_version"] == 5
+        finalized.code == 0 && finalized.json()["cluster_version"] == 6
     });
 }
 

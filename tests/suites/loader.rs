@@ -10,7 +10,7 @@ use mneme_client::blocking::Client;
 use mneme_client::{PushMode, PushOptions, Values};
 use mneme_proto::schema::Optimizer;
 use mneme_tests::files::{Tensor, write_filled_npy, write_safetensors};
-use mneme_tests::fleet::{Fleet, NodeSetup};
+use mneme_tests::fleet::Fleet;
 use mneme_tests::limits::{SOON, short_or_soak};
 use mneme_tests::rows::{Rows, hashed, in_memory};
 use mneme_tests::wait_until;
@@ -373,17 +373,6 @@ fn check_all_sources(fleet: &Fleet) {
 #[test]
 fn every_source_meets_every_safeguard() {
     check_all_sources(&Fleet::start(&[256]));
-}
-
-#[test]
-fn every_source_meets_every_safeguard_before_cluster_version_4() {
-    let mut fleet = Fleet::start(&[]);
-    fleet.meta.kill();
-    fleet.wipe_member(1);
-    fleet.start_member_after(1, "export MNEME_TEST_CLUSTER_VERSION=3");
-    fleet.add_ready(NodeSetup::with_mib(256));
-    assert!(!fleet.client().has_cluster_version(4).unwrap());
-    check_all_sources(&fleet);
 }
 
 /// The last key is deleted after it has been listed, and before its row is pulled.

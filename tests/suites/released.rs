@@ -5,22 +5,14 @@
 //! over the same files. Names may be added; none may go, or change its type.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use bytes::Bytes;
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
-use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
-use mneme_proto::released::RELEASED;
-use mneme_proto::translation::{Server, Translation};
 use mneme_tests::limits::short_or_soak;
-use mneme_tests::raw::{self, Exchange};
 use mneme_tests::{Dev, Fleet};
 use mneme_tests::{Mneme, http};
 use serde_json::Value;
 use tempfile::TempDir;
-use zerocopy::IntoBytes;
 
 const NEWEST: &str = "0.6.0";
 
@@ -414,88 +406,6 @@ fn backups_of_releases_fill_a_new_cluster() {
     }
 }
 
-/// A process of release 0.3.0 may still come back, and it knows no name within a tenant.
-#[test]
-fn names_within_tenants_wait_for_cluster_version_2() {
-    let dev = Dev::over(unpack("0.3.0", "cluster"), &["--memory", "dram:256MiB"]);
-    let admin = dev.mneme();
-    admin.ok("tenant create green");
-    let gil = dev.mneme_as("gil", Some("green"));
-    let grants_of = |name| {
-        let create = format!("table create {name} --kind hashed --dtype f32 --dim 1");
-        gil.ok(&create);
-        gil.json(&["table", "describe", name])["grants"].clone()
-    };
-    assert_eq!(grants_of("old"), serde_json::json!({ "gil": "admin" }));
-    admin.ok(&["repository", "add", "r", dev.folder().to_str().unwrap()]);
-    let new = [
-        "grant green/old green/gil read",
-        "tenant set green --admin green/gil",
-        "repository grant r green/gil read",
-        "repository grant r tenant:green read",
-        "cert revoke green/ann",
-    ];
-    for line in new {
-        admin.refused(1, line, &["mneme cluster finalize"]);
-    }
-    mneme_tests::wait_until(mneme_tests::limits::SOON, "cluster version 2", || {
-        admin.run("cluster finalize").code == 0
-    });
-    for line in new {
-        admin.ok(line);
-    }
-    assert_eq!(
-        grants_of("new"),
-        serde_json::json!({ "green/gil": "admin" })
-    );
-}
-
-/// Before cluster version 2 the command works as in release 0.3.0, and says what the table lacks.
-#[test]
-fn the_end_of_text_rule_waits_for_cluster_version_2() {
-    let dev = Dev::over(unpack("0.3.0", "cluster"), &["--memory", "dram:256MiB"]);
-    let admin = dev.mneme();
-    let create = |name: &str| {
-        let line = format!(
-            "engram create {name} --model qwen4-exp --vocab 9 --heads 1 --sizes 9,9 --layers 1 \
-             --pad 2 --dtype f32 --dim 1 --shards 1"
-        );
-        admin.run(&line).stderr
-    };
-    assert!(create("old").contains("mneme cluster finalize"));
-    mneme_tests::wait_until(mneme_tests::limits::SOON, "cluster version 2", || {
-        admin.run("cluster finalize").code == 0
-    });
-    assert!(!create("new").contains("mneme cluster finalize"));
-    let has_rule = |name| admin.json(&["table", "describe", name])["pad_ends_text"] == true;
-    assert_eq!(["old", "new"].map(has_rule), [false, true]);
-}
-
-#[test]
-fn quantized_tables_and_the_disk_tier_wait_for_cluster_version_2() {
-    let dev = Dev::over(unpack("0.3.0", "cluster"), &["--memory", "dram:256MiB"]);
-    let admin = dev.mneme();
-    admin.ok("table create floats --kind dense --rows 2 --dtype f32 --dim 2 --shards 1");
-    let publish = "table publish small --from floats --quantize int8";
-    admin.refused(1, publish, &["quantize", "mneme cluster finalize"]);
-    admin.ok("table publish served --from floats");
-    let on_disk = [
-        "table publish stored --from floats --tier disk",
-        "table set served --tier disk",
-        "table set served --previous-on-disk true",
-    ];
-    for line in on_disk {
-        admin.refused(1, line, &["mneme cluster finalize"]);
-    }
-    mneme_tests::wait_until(mneme_tests::limits::SOON, "cluster version 2", || {
-        admin.run("cluster finalize").code == 0
-    });
-    admin.ok(publish);
-    for line in on_disk {
-        admin.ok(line);
-    }
-}
-
 #[test]
 fn devices_of_releases() {
     for version in ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"] {
@@ -567,110 +477,5 @@ fn configurations_of_releases_are_read() {
     for added in ["", added_until_0_3_0, added_in_0_5_0, added_in_0_6_0] {
         std::fs::write(&config, keys.join("\n") + added).expect("writable");
         Mneme::on(&config).ok("status");
-    }
-}
-
-/// The requests of one server as a release encoded them.
-fn recorded_requests(name: &str) -> Vec<Bytes> {
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/golden");
-    let file = std::fs::read(golden.join(name)).expect("the release's bytes");
-    let (mut rest, mut requests) = (&file[..], Vec::new());
-    while let Some((length, after)) = rest.split_first_chunk() {
-        let (request, after) = after.split_at(u32::from_le_bytes(*length) as usize);
-        requests.push(Bytes::copy_from_slice(request));
-        rest = after;
-    }
-    requests
-}
-
-/// Sends requests as a client of a released wire does. Returns the answers that came in control
-/// frames, in their current form.
-async fn ask_in(
-    wire: &Translation,
-    dev: &Fleet,
-    server: Server,
-    at: SocketAddr,
-    requests: &[Bytes],
-) -> Vec<Bytes> {
-    let config = raw::client(Some(&dev.path("certs/client")), wire.alpn);
-    let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).expect("a free port");
-    let connecting = endpoint.connect_with(config, at, "mneme");
-    let connection = connecting.expect("a configuration").await;
-    let connection = connection.expect("the version is spoken");
-    let mut answered = Vec::new();
-    for (id, request) in requests.iter().enumerate() {
-        let mut header = FrameHeader::checked(FrameKind::Control, id as u64, request);
-        header.version = wire.version.into();
-        let frame = [header.as_bytes(), request].concat();
-        let Exchange::Answered(answer) = raw::exchange(&connection, &frame).await else {
-            panic!("{server:?} does not answer request {id}");
-        };
-        let (head, body) = answer.split_at(FRAME_HEADER_BYTES);
-        assert_eq!(
-            head[4..6],
-            wire.version.to_le_bytes(),
-            "{server:?} answers {id} in another version"
-        );
-        let kind = match head[6] {
-            6 => FrameKind::Control,
-            7 => FrameKind::Refused,
-            other => panic!("{server:?} answers {id} by a frame of kind {other}"),
-        };
-        let body = Bytes::copy_from_slice(body);
-        let answer = wire
-            .answer_today(server, kind, body)
-            .expect("an answer of that version");
-        answered.extend((kind == FrameKind::Control).then_some(answer));
-    }
-    answered
-}
-
-/// The catalogue and the nodes answer every request of a released client in that client's version.
-#[test]
-fn recorded_requests_are_answered_in_their_version() {
-    let dev = Dev::start();
-    let status = dev.ok("status");
-    let written = std::fs::read_to_string(dev.config()).expect("dev wrote it");
-    let catalogue = written.split('"').nth(1).expect("an address");
-    let node = status["nodes"][0]["address"].as_str().expect("an address");
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let ask = |wire: &Translation, server, at: &str, name: &str| {
-        let at = at.parse().expect("an address");
-        let requests = recorded_requests(&format!("{name}_v{}.bin", wire.version));
-        runtime
-            .block_on(ask_in(wire, &dev, server, at, &requests))
-            .len()
-    };
-    // Most of the recorded requests name tables and nodes that do not exist.
-    for wire in RELEASED {
-        assert!(ask(wire, Server::Catalogue, catalogue, "catalogue_request") >= 5);
-        assert!(ask(wire, Server::Node, node, "node_request") >= 1);
-    }
-}
-
-#[test]
-fn a_released_client_gets_no_map_of_a_quantized_table() {
-    let dev = Dev::start();
-    let admin = dev.mneme();
-    admin.ok("table create floats --kind dense --rows 2 --dtype f32 --dim 2 --shards 1");
-    admin.ok("table publish small --from floats --quantize int8");
-    let written = std::fs::read_to_string(dev.config()).unwrap();
-    let catalogue = written.split('"').nth(1).unwrap().parse().unwrap();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let client = dev.client();
-    let get_map = |name| CatalogueRequest::GetMap {
-        table: TableRef::Id(client.table(name).unwrap().id()),
-    };
-    for wire in RELEASED {
-        let ask = |request: CatalogueRequest| {
-            let server = Server::Catalogue;
-            let frozen = wire.request(server, FrameKind::Control, vec![request.to_bytes()]);
-            let answers = runtime.block_on(ask_in(wire, &dev, server, catalogue, &frozen.unwrap()));
-            CatalogueResponse::from_bytes(&answers[0]).unwrap()
-        };
-        let listed = ask(CatalogueRequest::ListTables);
-        assert!(matches!(listed, CatalogueResponse::Tables(all) if all.len() == 2));
-        assert!(matches!(ask(get_map("floats")), CatalogueResponse::Map(_)));
-        assert!(format!("{:?}", ask(get_map("small"))).contains("cannot decode its rows"));
     }
 }

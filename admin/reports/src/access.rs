@@ -138,9 +138,7 @@ impl Access {
             Vec::new()
         };
         let revocations = match client.revocations() {
-            Err(ClientError::Refused(
-                Refusal::PermissionDenied { .. } | Refusal::Version { .. },
-            )) => Vec::new(),
+            Err(ClientError::Refused(Refusal::PermissionDenied { .. })) => Vec::new(),
             other => other?,
         };
         let role = AccessEntry::new(ROLE_ADMIN.into(), Level::Admin, AccessReason::Role);

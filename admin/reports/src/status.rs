@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use mneme_client::ClientError;
 use mneme_client::blocking::Client;
-use mneme_client::{ClientError, Refusal};
 use mneme_net::cert::left;
 use mneme_net::date::utc;
 use mneme_net::limits::CERT_WARNINGS;
@@ -34,9 +34,9 @@ pub struct Status {
     /// Nodes that wait for `mneme catalogue rebuild`, because their catalogue has lost its disks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     awaiting_rebuild: Vec<WaitingNode>,
-    /// Moves, settings and versions. `None` for a cluster of release 0.2.0 or older.
+    /// Moves, settings and versions.
     #[serde(flatten)]
-    upkeep: Option<Upkeep>,
+    upkeep: Upkeep,
 }
 
 #[derive(Debug, Serialize)]
@@ -142,11 +142,7 @@ impl Status {
     pub fn of(client: &Client) -> Result<Self, ClientError> {
         let status = client.status()?;
         let health = client.health()?;
-        let upkeep = match client.maintenance_status() {
-            Ok(upkeep) => Some(Upkeep::for_tenant(upkeep, &client.config().tenant)),
-            Err(ClientError::Refused(Refusal::Version { .. })) => None,
-            Err(error) => return Err(error),
-        };
+        let upkeep = Upkeep::for_tenant(client.maintenance_status()?, &client.config().tenant);
         let mut tenants = TenantLine::all(client)?;
         if tenants.iter().all(TenantLine::is_plain_default) {
             tenants.clear();
@@ -190,7 +186,7 @@ impl Status {
 
     fn state_text(&self, node: &Node) -> String {
         let mut state = String::from(node.state);
-        if self.upkeep.iter().any(|u| u.is_draining(&node.name)) {
+        if self.upkeep.is_draining(&node.name) {
             state += if node.shards == 0 {
                 ", drained"
             } else {
@@ -221,7 +217,7 @@ impl Status {
             ("leader", self.leader.to_string()),
             ("revision", self.revision.to_string()),
         ];
-        let version = self.upkeep.iter().map(|u| ("version", u.version_text()));
+        let version = [("version", self.upkeep.version_text())];
         let head = fields(head.into_iter().chain(version));
         let nodes = self.nodes.iter().map(|node| {
             let sum = |of: fn(&PoolReport) -> u64| node.pools.iter().map(of).sum();
@@ -263,7 +259,7 @@ impl Status {
     /// The sections on bundles, tenants and moves, as far as there are any.
     fn sections(&self) -> String {
         let tenants = (!self.tenants.is_empty()).then(|| tenants_text(&self.tenants));
-        let moves = self.upkeep.iter().map(Upkeep::moves_text);
+        let moves = [self.upkeep.moves_text()];
         let bundles = (!self.bundles.is_empty()).then(|| BundleReport::list_text(&self.bundles));
         let sections = bundles.into_iter().chain(tenants).chain(moves);
         let sections = sections.filter(|section| !section.is_empty());

@@ -227,7 +227,7 @@ pub struct Traffic {
     /// The rates by client, including idle connected ones. Each node reports its 256 busiest. A
     /// caller without the role `admin` sees other clients' use only of tables that it administers.
     pub clients: Vec<ClientRates>,
-    /// The nodes that reported their traffic but not their clients, as release 0.3.0 does.
+    /// The nodes that reported their traffic but not their clients.
     pub clients_unknown_at: Vec<String>,
 }
 

@@ -30,7 +30,7 @@ impl SpooledRows {
                 each()?;
                 if piece.stride_bytes < stride {
                     let why = "its nodes returned no optimizer state: the table was sealed \
-                               meanwhile, or they run release 0.2.0";
+                               meanwhile";
                     return Err(ClientError::from(table_conflict(&table.spec(), why)).into());
                 }
                 Ok(scanned_entries(&piece, stride).try_for_each(|entry| rows.push(entry))?)

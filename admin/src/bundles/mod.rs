@@ -15,7 +15,6 @@ use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
-use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 use serde::Serialize;
 
 use crate::progress::OnProgress;
@@ -134,10 +133,6 @@ impl NewBundleVersion {
             self.reused(&client.bundle_record(&self.bundle)?.0)?;
         }
         let after = self.replace_open_after.filter(|_| !self.replace_open);
-        if after.is_some() && !client.has_cluster_version(CLUSTER_VERSION_FIFTH)? {
-            let what = "--replace-open-after";
-            return Err(Refusal::needs_cluster_version(what, CLUSTER_VERSION_FIFTH).into());
-        }
         let edit = BundleEdit::Begin {
             number: self.number,
             note: self.note.clone(),

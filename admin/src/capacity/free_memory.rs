@@ -85,12 +85,8 @@ pub(super) fn shortage(
             let free = None;
             Ok(Some(Shortage { what, asked, free }))
         }
-        // Release 0.3.0 lacks this request. A caller who is not permitted to make it may not write
-        // either, so its next step reports the error.
-        Ok(())
-        | Err(ClientError::Refused(Refusal::Version { .. } | Refusal::NotPermitted { .. })) => {
-            Ok(None)
-        }
+        // A caller who may not ask may not write either, so its next step reports the error.
+        Ok(()) | Err(ClientError::Refused(Refusal::NotPermitted { .. })) => Ok(None),
         Err(error) => Err(error),
     }
 }

@@ -505,11 +505,7 @@ fn takers<'a>(
     status: &'a ClusterStatus,
     spec: &TableSpec,
 ) -> Result<Vec<&'a NodeEntry>, ClientError> {
-    let draining = match client.maintenance_status() {
-        // A cluster of release 0.2.0 has no drains.
-        Err(ClientError::Refused(Refusal::Version { .. })) => Vec::new(),
-        status => status?.draining,
-    };
+    let draining = client.maintenance_status()?.draining;
     let fit = status.nodes.iter().filter(|n| takes_shards(n, spec.tier));
     let fit = fit.map(|node| &node.entry);
     Ok(fit.filter(|node| !draining.contains(&node.name)).collect())

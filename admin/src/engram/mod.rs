@@ -306,7 +306,7 @@ pub(crate) fn other_rule(table: &TableMap, pad_ends_text: bool) -> Option<String
         };
         format!(
             "the n-grams of table '{}' {how} the end-of-text id, and those of these rows do not: a \
-             table's rule cannot change, so use a new table (which needs cluster version 2)",
+             table's rule cannot change, so use a new table",
             table.spec.full_name()
         )
     })

@@ -10,14 +10,13 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, KeyType, NodeProblem, Refusal};
+use mneme_client::{ClientError, KeyType, NodeProblem};
 use mneme_files::RowKeys;
 use mneme_proto::bundle::BundleName;
 use mneme_proto::cache::not_for_caches;
 use mneme_proto::health::Sickness;
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::publish::{FoundRows, Source};
-use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 
 use crate::limits::ERASURE_ROUNDS_MAX;
 use crate::progress::OnProgress;
@@ -227,10 +226,6 @@ impl Erase {
 
     /// Opens all tables, each once, and checks that the client may erase their rows.
     fn open(&self, client: &Client, erased: &mut Erased) -> Result<Vec<Table>, AdminError> {
-        if !client.has_cluster_version(CLUSTER_VERSION_FOURTH)? {
-            let refusal = Refusal::needs_cluster_version("an erasure", CLUSTER_VERSION_FOURTH);
-            return Err(refusal.into());
-        }
         let mut tables = Vec::new();
         for name in &self.tables {
             match name.split_once(':') {

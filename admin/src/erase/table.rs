@@ -12,7 +12,6 @@ use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::publish::{EraseStep, FoundRows};
 use mneme_proto::schema::TableKind;
-use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 
 use super::{Erase, ErasedTable, name_of};
 use crate::bulk::{self, Batch, ConvertedRows, Keys, RowSink, RowSource};
@@ -148,11 +147,9 @@ impl<'a> TableErasure<'a> {
             self.step(EraseStep::ReleaseMutable)?;
             self.done.released_mutable = true;
         }
-        if self.client.has_cluster_version(CLUSTER_VERSION_FIFTH)? {
-            // From here on, jobs that began earlier are refused. Any version that they have already
-            // published is in the next map.
-            self.step(EraseStep::End(()))?;
-        }
+        // From here on, jobs that began earlier are refused. Any version that they have already
+        // published is in the next map.
+        self.step(EraseStep::End(()))?;
         let after = self.map()?;
         Ok(after.generation == base
             && [before.previous, TableGeneration(0)].contains(&after.previous)

@@ -62,7 +62,7 @@ impl RowSource<ExportError> for ShardRows<'_> {
             for piece in scan.with_state(self.export.state).skip_bad_blocks() {
                 let piece = piece?;
                 if piece.stride_bytes < stride {
-                    let why = "--partial with --state needs nodes of a release after 0.2.0".into();
+                    let why = "the table was sealed meanwhile, and has no optimizer state".into();
                     return Err(ExportError::Options(why));
                 }
                 // A row that is not the next listed one comes from a block that was repaired after

@@ -170,7 +170,7 @@ impl Delta {
             None => Err(AdminError::Mismatch(format!(
                 "{}: table '{}' has rows of {}, the delta of {}, and the table's version has no \
                  digest of its rows before their conversion: restore '{}' with {}, which records \
-                 one from cluster version 4 on",
+                 one",
                 import.file.display(),
                 map.spec.full_name(),
                 elements(&map.spec.schema),

@@ -230,7 +230,6 @@ pub(super) fn adopt_seed(
     let options = [option(TableOptions::ROW_SEED, seed)];
     match client.set_table(&map.spec.full_name(), &options) {
         Ok(()) => Ok(None),
-        // A cluster of release 0.2.0 has no such option.
         Err(ClientError::Refused(
             why @ (Refusal::NotPermitted { .. } | Refusal::Schema { .. }),
         )) => Ok(Some(format!(

@@ -202,8 +202,7 @@ impl Publish {
         Ok(Self::run_all(std::slice::from_ref(self), client, progress)?.remove(0))
     }
 
-    /// Copies the rows of several tables, and then publishes all versions at once, or none. Before
-    /// cluster version 4 they switch one after the other, and a failure rolls them back.
+    /// Copies the rows of several tables, and then publishes all versions at once, or none.
     ///
     /// # Errors
     /// As [`Publish::run`].

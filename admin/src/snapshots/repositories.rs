@@ -3,7 +3,6 @@
 use mneme_client::blocking::{Client, Node};
 use mneme_client::{NodeFault, Repository, RepositoryChange};
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{PlaceRequest, PlaceResponse, Probe, Probed, SnapshotId};
 use serde::Serialize;
 
@@ -125,11 +124,6 @@ impl NewRepository {
         let mut warnings = Vec::new();
         let mut found = Vec::new();
         match self.ask(client, &nodes, &PlaceRequest::Probe(Probe::Read)) {
-            Err(error) if matches!(error.refusal(), Some(Refusal::Version { .. })) => {
-                self.ask(client, &nodes, &PlaceRequest::Check)?;
-                warnings
-                    .push("writing was not tried, because a node is of an older release".into());
-            }
             Err(error) => return Err(error),
             Ok(_) if nodes.is_empty() => warnings.push("no node is alive to try it".into()),
             Ok(_) if read_only => {}

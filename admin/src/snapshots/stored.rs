@@ -15,7 +15,6 @@ use mneme_proto::snapshot::{
     PlaceRequest, PlaceResponse, Removed, SnapshotId, SnapshotInfo, SnapshotState, StoredFile,
 };
 use mneme_proto::tenant::split_name;
-use mneme_proto::version::CLUSTER_VERSION_THIRD;
 use mneme_snapshot::limits::READ_BYTES_MAX;
 use mneme_snapshot::{Files, Manifest, Store, StoredTable};
 
@@ -44,11 +43,6 @@ enum Access {
     /// The live nodes, in random order, and whether each has failed since. Requests go to the first
     /// node that has not failed.
     Repository(Client, Arc<[(Node, AtomicBool)]>),
-}
-
-/// Whether all nodes know manifests in parts, and can convert the rows that they restore.
-pub(super) fn has_parts(client: &Client) -> Result<bool, SnapshotError> {
-    Ok(client.maintenance_status()?.version >= CLUSTER_VERSION_THIRD)
 }
 
 /// Sends one request to a node.
@@ -417,14 +411,6 @@ impl Snapshots {
         match self.execute(request.clone()) {
             Err(error) if error.is_node_gone() => self.execute(request).map(drop),
             executed => executed.map(drop),
-        }
-    }
-
-    /// Whether all readers of this place support manifests in parts.
-    pub(super) fn takes_parts(&self) -> Result<bool, SnapshotError> {
-        match &self.access {
-            Access::Directory(_) => Ok(true),
-            Access::Repository(client, _) => has_parts(client),
         }
     }
 

@@ -21,7 +21,6 @@ use mneme_proto::mix64::shard_of_key;
 use mneme_proto::publish::{MergeStep, check_published};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
-use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use mneme_snapshot::Row;
 
 use super::{Load, Merged, VersionRows};
@@ -126,9 +125,7 @@ impl<'a> Base<'a> {
         // Only reading all rows shows which of them the shorter version drops.
         let cuts_non_finite =
             non_finite_rows > 0 && shrunk.is_some_and(|(all, to)| to < all.rows());
-        let at_nodes = has_all_copies
-            && !cuts_non_finite
-            && client.has_cluster_version(CLUSTER_VERSION_FOURTH)?;
+        let at_nodes = has_all_copies && !cuts_non_finite;
         Ok(Self {
             non_finite_rows: if at_nodes { non_finite_rows } else { 0 },
             step_slots: at_nodes.then(|| MergeStep::slots_max(&map.spec).into()),

@@ -22,7 +22,6 @@ use mneme_proto::map::TableState;
 use mneme_proto::publish::{Source, Switch, VersionNote, check_published};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
-use mneme_proto::version::{CLUSTER_VERSION_FIFTH, CLUSTER_VERSION_FOURTH};
 
 use crate::capacity::{self, Incoming};
 use crate::definition::Meaning;
@@ -219,12 +218,11 @@ impl<'a> NewVersion<'a> {
         progress: OnProgress<'_>,
     ) -> Result<Loaded<'a>, AdminError> {
         let rows = source.rows();
-        let is_fifth = self.client.has_cluster_version(CLUSTER_VERSION_FIFTH)?;
         let mut origin = self.origin.clone();
         if let Target::Existing(table, began) = &self.target {
             origin.erasures.push(began.erasure(table.id()));
         }
-        if !is_fifth || self.options.is_erasure {
+        if self.options.is_erasure {
             origin = Origin::default();
         }
         // Do not release the previous version for a job that cannot publish.
@@ -374,15 +372,7 @@ impl<'a> NewVersion<'a> {
             published_ms: None,
         };
         if note != VersionNote::default() || !sources.is_empty() {
-            if self.client.has_cluster_version(CLUSTER_VERSION_FOURTH)? {
-                load.loader.note(note, sources)?;
-            } else if let Some(base) = note.base.filter(|_| report.staged) {
-                report.warnings.push(format!(
-                    "before cluster version 4, only `mneme table publish {} --if-version {base}` \
-                     detects a version that was published in between",
-                    report.full_name
-                ));
-            }
+            load.loader.note(note, sources)?;
         }
         if report.staged {
             // A later erasure finds this load, or names its table by the sources.

@@ -79,10 +79,6 @@ impl Loaded<'_> {
     fn into_report(mut self) -> Published {
         self.is_held = false;
         self.record_meaning();
-        // A cluster of release 0.2.0 does not keep the replaced table.
-        if self.table.map().options.replaced.is_none() {
-            (self.report.replaced_rows, self.report.replaced_incomplete) = (None, false);
-        }
         std::mem::take(&mut self.report)
     }
 }
@@ -96,10 +92,7 @@ impl Drop for Loaded<'_> {
         if !self.report.created {
             return;
         }
-        if self.is_held && self.table.map().generation == self.switch.to {
-            // An older catalogue has published it alone, and a first version has no rollback.
-            let _ = self.client.drop_table(&self.report.table);
-        } else if let Ok(false) = has_other_rows(self.client, &self.table, Some(self.switch.to)) {
+        if let Ok(false) = has_other_rows(self.client, &self.table, Some(self.switch.to)) {
             let unmarked = Mark::default();
             bulk::drop_if_unpublished(self.client, &self.report.table, &self.table, unmarked);
         }

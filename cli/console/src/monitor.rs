@@ -170,12 +170,10 @@ struct Sampler {
     searched: TableId,
 }
 
-/// Returns the default if the query is not permitted, or the cluster is too old for it.
+/// Returns the default if the query is not permitted.
 fn optional<T: Default>(answer: Result<T, ClientError>) -> Result<T, ClientError> {
     match answer {
-        Err(ClientError::Refused(Refusal::Version { .. } | Refusal::PermissionDenied { .. })) => {
-            Ok(T::default())
-        }
+        Err(ClientError::Refused(Refusal::PermissionDenied { .. })) => Ok(T::default()),
         answer => answer,
     }
 }

@@ -98,15 +98,6 @@ impl Gateway {
         })
     }
 
-    /// Checks that the cluster answers, and has the tables that the options name.
-    ///
-    /// # Errors
-    /// [`GatewayError::Client`]; [`GatewayError::Options`] if a table's rows cannot be padded.
-    pub async fn check_tables(&self) -> Result<(), GatewayError> {
-        let missing = self.missing_tables().await?.into_iter().next();
-        missing.map_or(Ok(()), |error| Err(error.into()))
-    }
-
     /// Like [`Gateway::check_tables`], but a table that does not exist yet, or has no grant for the
     /// gateway yet, is not an error. Returns why each such table cannot be opened.
     ///

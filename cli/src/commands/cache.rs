@@ -14,8 +14,8 @@ use mneme_proto::schema::TierChoice;
 use serde_json::{Value, json};
 
 use super::Session;
-use crate::files;
 use crate::output::{bytes, columns, of};
+use mneme_files as files;
 
 /// Create and use caches: values of any size, put once by name, evicted by least recent use.
 ///

@@ -216,7 +216,7 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
     let mut deleted = RowKeys::default();
     if let Some(path) = &command.delete_keys {
         let key_type = client.table(&command.args.name)?.spec().key_type;
-        if matches!(crate::files::delta::note_of(path), Ok(Some(_))) {
+        if matches!(mneme_files::delta::note_of(path), Ok(Some(_))) {
             anyhow::bail!(
                 "{} is a delta, not a list of keys: import it with --delta",
                 path.display()

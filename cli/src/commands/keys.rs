@@ -7,8 +7,8 @@ use mneme_client::KeyType;
 
 use super::parse_keys;
 use crate::failure::Usage;
-use crate::files::{RowKeys, is_padded, padded_warning};
 use crate::output::warn;
+use mneme_files::{RowKeys, is_padded, padded_warning};
 
 /// The keys of a file for an import, which itself warns of blanks around ids.
 pub(super) fn to_import(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys> {

@@ -60,7 +60,6 @@ impl Members {
     /// Asks the catalogue for the problems of the members that answer.
     fn add_problems(&mut self, session: &Session) {
         let health = session.ask_catalogue(CatalogueRequest::Health, Some(MEMBER_DEADLINE));
-        // A catalogue of release 0.3.0 or older does not answer this.
         if let Ok(CatalogueResponse::Health(mut health)) = health {
             let serves = |m: &&mut Member| m.answers && m.role != MemberRole::Waiting.word();
             for member in self.members.iter_mut().filter(serves) {

@@ -196,7 +196,7 @@ fn parse_keys(text: &str) -> Result<Vec<u64>, String> {
 /// # Errors
 /// The text is not an integer of 64 bits.
 pub fn parse_key(text: &str) -> Result<u64, String> {
-    crate::files::RowKeys::integer_of(text)
+    mneme_files::RowKeys::integer_of(text)
         .map_err(|_| format!("'{text}' is not a key: a whole number from -2^63 to 2^64 - 1"))
 }
 

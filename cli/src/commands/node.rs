@@ -4,7 +4,7 @@ use anyhow::bail;
 use clap::{Args, Subcommand};
 use mneme_admin::reports::{NodeProblems, Obstacle, state_word};
 use mneme_admin::{Awaited, Views};
-use mneme_client::{ClientError, Maintenance, MoveCause, Refusal};
+use mneme_client::{Maintenance, MoveCause};
 use mneme_proto::control::{CatalogueRequest, NodeStatus, PoolReport};
 use mneme_proto::health::ClusterHealth;
 use mneme_proto::tenant::split_name;
@@ -356,11 +356,7 @@ fn list(session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
     let status = client.status()?;
     let health = client.health()?;
-    let draining = match client.maintenance_status() {
-        // A cluster of release 0.2.0 has no drains.
-        Err(ClientError::Refused(Refusal::Version { .. })) => Vec::new(),
-        maintenance => maintenance?.draining,
-    };
+    let draining = client.maintenance_status()?.draining;
     client.close();
     let node = |node| Node::new(node, &health, &draining);
     let nodes = Nodes {

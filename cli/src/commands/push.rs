@@ -12,8 +12,8 @@ use mneme_proto::schema::{Dtype, RowSchema, TableSpec};
 use serde::Serialize;
 
 use super::Session;
-use crate::files::{self, Format, KeysFrom, RowKeys, Wanted};
 use crate::output::{of, warn};
+use mneme_files::{self as files, Format, KeysFrom, RowKeys, Wanted};
 
 /// Change rows.
 #[derive(Debug, Args)]

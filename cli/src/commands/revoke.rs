@@ -10,7 +10,6 @@ use mneme_net::date::utc;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::grantee::Grantee;
 use mneme_proto::revocation::Revocation;
-use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use serde::Serialize;
 
 use super::Session;
@@ -84,18 +83,6 @@ struct Revoked {
 /// # Errors
 /// The catalogue is unreachable or refuses the request.
 pub fn revoke(args: &RevokeArgs, session: &Session) -> anyhow::Result<()> {
-    if let Grantee::InTenant { .. } = Grantee::of(&args.name) {
-        // A leader of release 0.3.0 would store the name, and no certificate would match it.
-        let client = session.client()?;
-        if client.maintenance_status()?.version == CLUSTER_VERSION_FIRST {
-            bail!(
-                "the name within a tenant '{}' needs cluster version 2: run `mneme cluster \
-                 finalize` after the upgrade, or revoke the bare name",
-                args.name
-            );
-        }
-        client.close();
-    }
     // Use this host's clock, so that certificates which it issues afterwards are not revoked.
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let revocation = Revocation {

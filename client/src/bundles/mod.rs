@@ -14,23 +14,12 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 
 use crate::client::Client;
 use crate::cluster::unexpected;
 use crate::error::ClientError;
 use crate::limits::BUNDLE_STEP_DEADLINE;
 use crate::options::ChangeReport;
-
-/// Explains the refusal of a catalogue that does not know bundles.
-fn explained(error: ClientError) -> ClientError {
-    match error.refusal() {
-        Some(Refusal::Version { .. }) => {
-            Refusal::needs_cluster_version("a bundle", CLUSTER_VERSION_FOURTH).into()
-        }
-        _ => error,
-    }
-}
 
 /// The records in an answer to a query about one bundle, or about all.
 fn listed(answer: CatalogueResponse) -> Result<BundleList, ClientError> {
@@ -54,14 +43,11 @@ impl Client {
         self.cluster().deadline(Some(within))
     }
 
-    /// The records of all bundles that this client may read. An older cluster has none.
+    /// The records of all bundles that this client may read.
     #[doc(hidden)]
     pub async fn bundle_records(&self) -> Result<BundleList, ClientError> {
         let request = CatalogueRequest::ReadBundles(BundleQuery::List.into());
-        match self.ask_catalogue(request).await {
-            Err(ClientError::Refused(Refusal::Version { .. })) => Ok(BundleList::default()),
-            answer => listed(answer?),
-        }
+        listed(self.ask_catalogue(request).await?)
     }
 
     /// A bundle's record, and the leader's time in milliseconds since 1970.
@@ -69,7 +55,7 @@ impl Client {
     pub async fn bundle_record(&self, name: &str) -> Result<(BundleRecord, u64), ClientError> {
         let name = self.bundle_name(name)?;
         let request = CatalogueRequest::ReadBundles(BundleQuery::Get(name.clone()).into());
-        let mut list = listed(self.ask_catalogue(request).await.map_err(explained)?)?;
+        let mut list = listed(self.ask_catalogue(request).await?)?;
         let record = list.bundles.pop().ok_or_else(|| name.unknown())?;
         Ok((record, list.now_ms))
     }
@@ -84,7 +70,7 @@ impl Client {
     ) -> Result<Option<u64>, ClientError> {
         let request = CatalogueRequest::EditBundle((self.bundle_name(name)?, edit).into());
         let answer = self.cluster().ask(request, self.patient_deadline()).await;
-        match answer.map_err(explained)? {
+        match answer? {
             CatalogueResponse::BundleBegun(number) => Ok(Some(number)),
             CatalogueResponse::Done { .. } => Ok(None),
             other => Err(unexpected(&other)),

@@ -14,7 +14,7 @@ use mneme_proto::bundle::{BundleName, BundleQuery, LIVE, Selector, VersionRecord
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::refusal::Refusal;
 
-use super::{explained, listed};
+use super::listed;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::limits::{FOLLOW_PAUSE_FIRST, FOLLOW_PAUSE_MAX, IDLE_WATCH_WAIT};
@@ -247,7 +247,7 @@ impl Reader {
     async fn selected(&self) -> Result<(u64, VersionRecord), ClientError> {
         let (cluster, deadline) = (self.client.cluster(), self.client.patient_deadline());
         let answer = cluster.ask(self.request(None, 0), deadline).await;
-        self.version_in(answer.map_err(explained)?)
+        self.version_in(answer?)
     }
 
     /// Waits until the selected version differs from `known`, at most for `IDLE_WATCH_WAIT`.

@@ -471,15 +471,7 @@ pub struct Touch;
 impl Operation for Touch {
     async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {
         let names = Vec::from_iter(tasks.iter().map(|task| (task.at, task.digest)));
-        let found = match existed(peer, CacheRequest::Touch(names), tasks.len()).await {
-            // A node with wire version 3 knows no touch request, but its lookups count as uses.
-            Err(Fault::Refused(Refusal::Version { .. })) => {
-                let wanted = Vec::from_iter(tasks.iter().map(|task| (task.at, task.digest, 0)));
-                let found = locate(peer, wanted).await?;
-                found.iter().map(Option::is_some).collect()
-            }
-            found => found?,
-        };
+        let found = existed(peer, CacheRequest::Touch(names), tasks.len()).await?;
         for (task, exists) in tasks.iter_mut().zip(found) {
             task.outcome = Ok(exists.then_some(0));
         }
@@ -508,13 +500,9 @@ async fn fetch(
     peer: &impl Peer,
     wanted: Vec<(ShardAt, Digest, u64)>,
 ) -> Result<Vec<Option<Fetched>>, Fault> {
-    match peer.ask(CacheRequest::Fetch(wanted.clone())).await {
-        Ok(CacheResponse::Fetched(all)) if all.len() == wanted.len() => Ok(all),
-        // A link with wire version 3 refuses the request without a round trip.
-        Err(Fault::Refused(Refusal::Version { .. })) => {
-            let all = locate(peer, wanted).await?.into_iter();
-            Ok(all.map(|value| value.map(Fetched::Located)).collect())
-        }
+    let count = wanted.len();
+    match peer.ask(CacheRequest::Fetch(wanted)).await {
+        Ok(CacheResponse::Fetched(all)) if all.len() == count => Ok(all),
         other => Err(fault_of(other)),
     }
 }

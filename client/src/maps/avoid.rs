@@ -21,14 +21,9 @@ use crate::router::{Avoided, NodeRoute, Preference};
 impl CachedMap {
     /// Avoids a node whose read has failed in this way.
     pub(crate) fn avoid(self: &Arc<Self>, route: &Arc<NodeRoute>, fault: &NodeFault) {
-        let is_older =
-            || self.router().any_copy.is_some() && self.cluster.nodes.to(route).quic.is_older();
         match fault {
             // Every copy would refuse a version that was replaced.
             NodeFault::Refused(Refusal::GenerationGone { .. }) => {}
-            NodeFault::Refused(_) if is_older() => {
-                self.prefer(|all| all.primaries_only.insert((route.id, route.incarnation)));
-            }
             NodeFault::Refused(_) => self.avoid_as(route, Avoided::Refusing, 0),
             _ => self.avoid_as(route, Avoided::Silent, 0),
         }

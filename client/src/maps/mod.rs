@@ -142,9 +142,7 @@ impl CachedMap {
         let cluster = &self.cluster;
         let known = Some((seen.revision, &seen.archive[..]));
         let ask = |request| cluster.ask(request, deadline);
-        let fetch = cluster
-            .maps
-            .fetch(&cluster.catalogue, seen.table, known, ask);
+        let fetch = cluster.maps.fetch(seen.table, known, ask);
         let map = timeout_at((deadline + LAST_WORD).into(), fetch)
             .await
             .map_err(|_| cluster.silent_catalogue(MAP_IS_LATE))?

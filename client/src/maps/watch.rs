@@ -70,15 +70,10 @@ pub(crate) async fn watch(
         from = from.min(lock(&opened.oldest).take().unwrap_or(from));
         let wait_ms = IDLE_WATCH_WAIT.as_millis() as u32;
         let deadline = clock::now() + 2 * IDLE_WATCH_WAIT;
-        let is_older = catalogue.is_older();
-        let request = if is_older {
-            CatalogueRequest::Watch { from, wait_ms }
-        } else {
-            CatalogueRequest::WatchTables {
-                from,
-                wait_ms,
-                tables: open(),
-            }
+        let request = CatalogueRequest::WatchTables {
+            from,
+            wait_ms,
+            tables: open(),
         };
         let answer = tokio::select! {
             biased;
@@ -92,7 +87,6 @@ pub(crate) async fn watch(
         let (revision, changes) = match answer {
             Ok(CatalogueResponse::Changes { revision, changes }) => (revision, Some(changes)),
             Ok(CatalogueResponse::Compacted { revision }) => (revision, None),
-            Err(_) if catalogue.is_older() != is_older => continue,
             Ok(_) | Err(CatalogueError::Refused(_)) | Err(CatalogueError::Codec(_)) => {
                 sleep(WATCH_PAUSE).await;
                 continue;

@@ -137,16 +137,12 @@ impl PullArgs<'_> {
         let route = route.filter(|route| !route.dead).ok_or(())?;
         let to = self.puller.cluster.nodes.to(route);
         let asking = async {
-            if !to.quic.adds_up() {
-                to.quic.link(0, until).await.ok()?;
-            }
-            let frame = to.quic.adds_up().then(|| of.frame.clone())?;
-            let exchange = Exchange::new(&to, self.options.path, frame, until);
-            Some(Sending::begin(exchange).outcome().await)
+            let exchange = Exchange::new(&to, self.options.path, of.frame.clone(), until);
+            Sending::begin(exchange).outcome().await
         };
         let map: &Arc<_> = &self.puller.map;
         match map.while_routed(routes, &of.shards, asking).await {
-            Ok(Some(Exchanged::Answered(body))) => Ok(body),
+            Ok(Exchanged::Answered(body)) => Ok(body),
             _ => Err(()),
         }
     }

@@ -143,7 +143,7 @@ impl<'a> Call<'a> {
     fn begin_push(self, parts: &[(Part, Sequence)]) -> Result<Sending, NodeFault> {
         let first = &parts[0].0;
         let node = self.node(first.shard())?;
-        let frame = encode(self.router, &node, parts);
+        let frame = encode(self.router, parts);
         Ok(Sending::begin(Exchange::new(
             &node,
             first.push.path,
@@ -194,17 +194,6 @@ impl<'a> Call<'a> {
             Err(NodeFault::Refused(Refusal::Sequence { .. })) => {
                 Ok(Reply::Failed(NodeFault::Forgotten))
             }
-            // A node of an earlier release voids a sequence without telling its outcome.
-            Err(NodeFault::Refused(Refusal::Version { .. })) => {
-                let request = NodeRequest::VoidSequence {
-                    table,
-                    shard,
-                    session: sequence.session,
-                    sequence: sequence.number,
-                };
-                control(&node, path, &request, self.timeout).await?;
-                Ok(Reply::Failed(NodeFault::Forgotten))
-            }
             Err(fault) => Err(fault),
         }
     }
@@ -244,10 +233,6 @@ fn pushed(exchanged: Exchanged, parts: &[(Part, Sequence)]) -> Reply {
             Ok(results) => Reply::Pushed(results),
             Err(why) => Reply::Unanswered(NodeFault::Malformed(why)),
         },
-        // The node was rolled back to an earlier release, so the next frame will have no sums.
-        Exchanged::Refused(Refusal::Malformed { why }) if parts[0].0.push.merged.has_sums() => {
-            Reply::Failed(NodeFault::Lost(why))
-        }
         Exchanged::Refused(refusal) => Reply::Failed(NodeFault::Refused(refusal)),
         Exchanged::NotSent(fault) => Reply::Failed(fault),
         Exchanged::InDoubt(fault) => Reply::Unanswered(fault),
@@ -259,13 +244,11 @@ fn malformed(why: &str) -> NodeFault {
 }
 
 /// The frame of these parts. Only its head is written; keys and values are not copied.
-fn encode(router: &Router, node: &NodeLink, parts: &[(Part, Sequence)]) -> Outgoing {
+fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
     let push = &parts[0].0.push;
     let keys: usize = parts.iter().map(|(part, _)| part.keys()).sum();
     let terms_bytes = || -> usize { parts.iter().map(|own| own.0.ranges().terms.len()).sum() };
-    let has_sums = push.merged.has_sums()
-        && push.merged.prefers_terms(keys, terms_bytes())
-        && node.quic.adds_up();
+    let has_sums = push.merged.has_sums() && push.merged.prefers_terms(keys, terms_bytes());
     let header = PushHeader {
         table: router.table.0.into(),
         step: push.step.into(),

@@ -7,7 +7,7 @@
 //! of one client and the clients of one shard, and moves no other shard when a node fails. For a
 //! table that was created on few nodes the hash ignores the shard, so a client reads one copy.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mneme_proto::ids::{Incarnation, NodeId};
@@ -28,8 +28,6 @@ pub(crate) struct Preference {
     pub(crate) avoided: BTreeMap<(NodeId, Incarnation), Avoided>,
     /// Whether a handle has `max_staleness`, so that mutable shards need routes to any copy too.
     pub(crate) has_staleness: bool,
-    /// The processes of earlier releases, which answer for mutable rows only as primaries.
-    pub(crate) primaries_only: BTreeSet<(NodeId, Incarnation)>,
     /// The round-trip times of the nodes that were measured. Rows that are read in place have 0.
     pub(crate) distances: BTreeMap<NodeId, Duration>,
 }
@@ -71,12 +69,7 @@ impl Preference {
             )
         };
         let shard = &map.shards[index as usize];
-        let mut copies = Vec::from_iter(shard.replicas.iter().filter(|copy| {
-            let process = (node_of(copy).node, node_of(copy).incarnation);
-            map.generation.0 != 0
-                || shard.primary() == Some(copy)
-                || !self.primaries_only.contains(&process)
-        }));
+        let mut copies = Vec::from_iter(&shard.replicas);
         let fewest = copies.iter().copied().map(faults).min();
         let usable = copies
             .iter()
@@ -197,7 +190,7 @@ mod tests {
             )
         };
         assert_eq!(
-            BTreeSet::from_iter((0..16).map(asked)),
+            std::collections::BTreeSet::from_iter((0..16).map(asked)),
             [vec![0; 64], vec![1; 64]].into()
         );
     }
@@ -259,17 +252,14 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_of_staleness_reaches_backups_unless_their_release_is_older() {
+    fn a_bound_of_staleness_reaches_backups() {
         let map = replicated_map(spec(TableKind::Hashed, 1, 1), 3, 2);
         let process = |at: usize| (map.nodes[at].node, map.nodes[at].incarnation);
-        let mut preference = Preference {
+        let preference = Preference {
             avoided: [(process(0), Avoided::Silent), (process(1), Avoided::Late)].into(),
             ..Preference::default()
         };
         assert_eq!(routes(&map, &preference, true)[0].node, 1);
-        preference.primaries_only = [process(0), process(1)].into();
-        let route = &routes(&map, &preference, true)[0];
-        assert_eq!((route.node, route.others.len()), (0, 0));
     }
 
     /// I-3: a backup is never asked in place of a primary.

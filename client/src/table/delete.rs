@@ -5,12 +5,11 @@ use std::time::Instant;
 use futures::future::BoxFuture;
 use mneme_proto::frame::PushMode;
 use mneme_proto::limits::BY_KEY_PART_KEYS_MAX;
-use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 
 use super::Table;
 use super::strings::to_store;
-use crate::error::{ClientError, Fate};
+use crate::error::ClientError;
 use crate::options::Values;
 use crate::push::merge::{Extras, merge};
 use crate::push::{NotPushed, Push, push};
@@ -36,15 +35,7 @@ impl Table {
             let mut deleted = FxHashMap::default();
             let (ids, _) = to_store(ids)?;
             deleted.reserve(keys.len());
-            let parts = BY_KEY_PART_KEYS_MAX;
-            let mut outcome = self.delete(keys, &ids, parts, deadline, &mut deleted).await;
-            // Nodes of release 0.3.0 report only a count per part, so send one key per part.
-            if outcome.as_ref().is_err_and(is_too_new) {
-                let left = || (0..keys.len()).filter(|at| !deleted.contains_key(&keys[*at]));
-                let ids = Vec::from_iter(left().filter_map(|at| ids.get(at).copied()));
-                let keys = Vec::from_iter(left().map(|at| keys[at]));
-                outcome = self.delete(&keys, &ids, 1, deadline, &mut deleted).await;
-            }
+            let outcome = self.delete(keys, &ids, deadline, &mut deleted).await;
             for (key, had_row) in keys.iter().zip(had_rows) {
                 *had_row = deleted.get_mut(key).map(std::mem::take);
             }
@@ -56,7 +47,6 @@ impl Table {
         &self,
         keys: &[u64],
         ids: &[&str],
-        part_keys_max: u32,
         deadline: Instant,
         deleted: &mut FxHashMap<u64, bool>,
     ) -> Result<(), ClientError> {
@@ -65,7 +55,7 @@ impl Table {
         }
         let extras = Extras {
             ids: Some(ids).filter(|ids| !ids.is_empty()),
-            by_key: Some(part_keys_max),
+            by_key: Some(BY_KEY_PART_KEYS_MAX),
             ..Extras::default()
         };
         let mode = PushMode::Delete;
@@ -85,19 +75,5 @@ impl Table {
             Err(NotPushed::Failed(error)) => Err(error),
             Err(NotPushed::OverLimit(..)) => unreachable!("a delete adds no rows"),
         }
-    }
-}
-
-/// Whether a push has failed only because nodes are of an earlier release.
-fn is_too_new(error: &ClientError) -> bool {
-    match error {
-        ClientError::Refused(Refusal::Version { .. }) => true,
-        ClientError::PartlyRefused(failure) => failure.parts.iter().all(|part| {
-            matches!(
-                part.fate,
-                Fate::Applied { .. } | Fate::Refused(Refusal::Version { .. })
-            )
-        }),
-        _ => false,
     }
 }

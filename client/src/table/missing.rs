@@ -167,22 +167,9 @@ impl Table {
     ) -> Result<Inspection, ClientError> {
         let cached = self.cached();
         let table = self.id();
-        let ask = |request| async move { cached.ask_node(route, &request, deadline).await };
-        let answer = match ask(NodeRequest::Inspect { table }).await {
-            // Nodes of releases up to 0.2.0 do not know `Inspect`. They answer `Describe`, but
-            // refuse it while a shard is out of service.
-            Err(ClientError::Refused(Refusal::Version { .. })) => {
-                ask(NodeRequest::Describe { table }).await?
-            }
-            answer => answer?,
-        };
-        match answer {
+        let request = NodeRequest::Inspect { table };
+        match cached.ask_node(route, &request, deadline).await? {
             NodeResponse::Inspected(inspection) => Ok(inspection),
-            NodeResponse::Shards(served) => Ok(Inspection {
-                served,
-                is_on_disk: true,
-                ..Inspection::default()
-            }),
             other => Err(unexpected(route, &other)),
         }
     }

@@ -116,7 +116,6 @@ async fn send(cluster: &ClusterLinks, due: Due, deadline: Instant) {
             PathChoice::Quic
         };
         let request = NodeRequest::Traffic(TrafficRequest::Report(reads));
-        // A node of release 0.2.0 or older has no such request, so nothing is sent to it.
         if let Err(fault) = control(&link, path, &request, deadline).await {
             tracing::debug!(node = %route.name, ?fault, "reads were not reported");
         }

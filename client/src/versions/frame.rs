@@ -12,7 +12,6 @@ use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{FrameKind, LoadHeader};
 use mneme_proto::ids::{TableGeneration, TableId};
 use mneme_proto::limits::BATCH_ITEMS_MAX;
-use mneme_proto::refusal::Refusal;
 use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -97,23 +96,17 @@ pub(super) fn requests(
     requests
 }
 
-/// Sends the frames of one request: as one, or in turn to a node of an earlier release.
+/// Sends the frames of one request as one.
 pub(super) async fn send(
     table: &Table,
     route: &Arc<NodeRoute>,
     frames: &[Outgoing],
     until: Instant,
 ) -> Result<(), ClientError> {
-    if frames.len() > 1 {
-        match send_to(table, route, &joined(frames), until).await {
-            Err(error) if matches!(error.refusal(), Some(Refusal::Version { .. })) => {}
-            sent => return sent,
-        }
+    match frames {
+        [frame] => send_to(table, route, frame, until).await,
+        _ => send_to(table, route, &joined(frames), until).await,
     }
-    for frame in frames {
-        send_to(table, route, frame, until).await?;
-    }
-    Ok(())
 }
 
 fn joined(frames: &[Outgoing]) -> Outgoing {

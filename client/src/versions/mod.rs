@@ -258,7 +258,7 @@ impl Table {
         Ok(())
     }
 
-    /// The versions that are staged or being loaded. Catalogues up to 0.4.0 list only staged ones.
+    /// The versions that are staged or being loaded.
     async fn unpublished(&self) -> Result<BTreeSet<TableGeneration>, ClientError> {
         let mut all = generations(&self.versions().await?.staged);
         self.cached().fetch(self.cluster().deadline(None)).await?;

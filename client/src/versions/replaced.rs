@@ -84,7 +84,6 @@ impl Table {
                     for (shard, state) in shards {
                         match state {
                             ReplacedShard::Kept(rows) => {
-                                // Backups up to release 0.4.0 do not count uncommitted rows.
                                 let most: &mut u64 = kept.entry(shard).or_default();
                                 *most = rows.max(*most);
                             }

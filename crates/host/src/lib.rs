@@ -77,6 +77,7 @@ macro_rules! limit {
     };
 }
 
+/// The function behind [`limit!`].
 #[inline(always)]
 pub fn named_limit<T: TryFrom<u64>>(_name: &str, value: T) -> T {
     if_simulated!(|host| {

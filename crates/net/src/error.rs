@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::time::SystemTime;
 
 use mneme_proto::frame::FrameError;
-use mneme_proto::wire2;
 
 use crate::cert::{CertError, Principal, Role};
 use crate::date::utc;
@@ -229,15 +228,11 @@ fn expiry(not_after: Option<SystemTime>) -> String {
     }
 }
 
-fn upgrade_advice(theirs: u16, ours: u16) -> String {
-    let older = if theirs < ours {
-        "the peer"
+const fn upgrade_advice(theirs: u16, ours: u16) -> &'static str {
+    if theirs < ours {
+        "upgrade the cluster to release 0.7.0 and run `mneme cluster finalize`, or stop all its \
+         processes and start them with this release"
     } else {
-        "this end"
-    };
-    if theirs.min(ours) <= wire2::TRANSLATION.version {
-        format!("upgrade {older}; to upgrade from 0.2.0, first stop all nodes and members")
-    } else {
-        format!("upgrade {older}")
+        "upgrade this end"
     }
 }

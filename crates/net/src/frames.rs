@@ -5,7 +5,6 @@ use std::time::Instant;
 use bytes::{Buf, Bytes, BytesMut};
 use mneme_host::clock;
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, FrameKind};
-use mneme_proto::wire4;
 use quinn::{ReadError, RecvStream, SendStream, WriteError};
 use zerocopy::IntoBytes;
 
@@ -208,9 +207,7 @@ pub(crate) fn request_parts(
         FrameHeader::new(kind, request, length)
     };
     header.version = version.into();
-    if let (FrameKind::Pull | FrameKind::Batch, Some(deadline)) = (kind, deadline)
-        && version > wire4::VERSION
-    {
+    if let (FrameKind::Pull | FrameKind::Batch, Some(deadline)) = (kind, deadline) {
         header.set_time_left(deadline.saturating_duration_since(clock::now()));
     }
     let mut parts = Vec::with_capacity(body.len() + 1);

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use mneme_host::clock;
 use mneme_proto::frame::FRAME_MAGIC;
-use mneme_proto::version::WIRE_VERSION;
+use mneme_proto::version::{WIRE_VERSION, WIRE_VERSION_MIN};
 use quinn::{Connecting, Connection, ConnectionError, ReadExactError};
 use rustls::pki_types::CertificateDer;
 
@@ -18,7 +18,7 @@ use crate::cert::{Certificate, Role};
 use crate::error::{HandshakeFault, NetError};
 use crate::guard::Guard;
 use crate::link::{CODE_STALE_SESSION, Link};
-use crate::versions::{Wire, agreed, may_speak};
+use crate::versions::{Wire, agreed};
 
 /// Length of the greeting: magic number, version (u16), reserved (u16).
 const GREETING_BYTES: usize = 8;
@@ -42,9 +42,9 @@ pub(crate) async fn greet(
         return Err("it resumed the session of an expired or revoked certificate".into());
     }
     let version = agreed(&connection).ok_or("it speaks no version of this protocol")?;
-    let welcome = may_speak(peer.principal.role, version);
+    let welcome = version >= WIRE_VERSION_MIN;
     let mut greeting = connection.open_uni().await.map_err(|e| e.to_string())?;
-    // A peer whose version is not allowed for its role is told the required version.
+    // A peer that is too old is told this end's version, and then reports that it needs an upgrade.
     let told = if welcome { version } else { WIRE_VERSION };
     let sent = greeting.write_all(&greeting_bytes(told)).await;
     sent.map_err(|e| e.to_string())?;
@@ -52,8 +52,7 @@ pub(crate) async fn greet(
     if !welcome {
         let peer = &peer.principal;
         let addr = connection.remote_address();
-        let remedy = "stop all nodes and members, and upgrade them together";
-        tracing::warn!(%peer, %addr, "a peer runs release 0.2.0 or older: {remedy}");
+        tracing::warn!(%peer, %addr, "a peer runs release 0.6.0 or older: upgrade it");
         // The peer closes the link once it has read the greeting.
         connection.closed().await;
         return Err(format!("it speaks version {version}"));
@@ -81,11 +80,8 @@ pub(crate) enum GreetingFault {
     Fault(HandshakeFault),
 }
 
-/// Waits for the server's greeting to a dialer of `role`; returns the version that the link speaks.
-pub(crate) async fn read_greeting(
-    connection: &Connection,
-    role: Role,
-) -> Result<u16, GreetingFault> {
+/// Waits for the server's greeting, and returns the version that the link speaks.
+pub(crate) async fn read_greeting(connection: &Connection) -> Result<u16, GreetingFault> {
     let stream = connection.accept_uni().await;
     let mut stream = stream.map_err(GreetingFault::Lost)?;
     let mut bytes = [0; GREETING_BYTES];
@@ -97,7 +93,7 @@ pub(crate) async fn read_greeting(
         _ => return Err(GreetingFault::Fault(HandshakeFault::NoCommonProtocol)),
     }
     let theirs = u16::from_le_bytes([bytes[4], bytes[5]]);
-    if agreed(connection) != Some(theirs) || !may_speak(role, theirs) {
+    if agreed(connection) != Some(theirs) || theirs < WIRE_VERSION_MIN {
         let ours = WIRE_VERSION;
         let fault = HandshakeFault::Version { theirs, ours };
         return Err(GreetingFault::Fault(fault));

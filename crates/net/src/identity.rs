@@ -155,10 +155,6 @@ impl Reloader {
         self.check_now(current, wall)
     }
 
-    pub fn look(&mut self, current: &Identity, wall: SystemTime) -> Reload {
-        self.check_now(current, wall)
-    }
-
     /// Checks the files immediately, as on SIGHUP.
     pub fn check_now(&mut self, current: &Identity, wall: SystemTime) -> Reload {
         // A file that is missing for a moment, between two renames, counts as a change.

@@ -106,5 +106,4 @@ pub use semaphore::{FairPermit, FairSemaphore, Party};
 pub use socket::SIMULATED_BIND;
 pub use tls::Expected;
 
-pub use semaphore::{self as places, Place, Places};
 pub use versions::cluster_versions;

@@ -99,7 +99,6 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 /// A link is closed if its peer acknowledges nothing for this many checks, [`LINKS_TENDED_EVERY`]
 /// apart. With the two checks that first detect the silence, that lasts about two node leases.
 pub(crate) const SILENT_CHECKS_MAX: u32 = 4;
-pub const SILENT_LOOKS_MAX: u32 = SILENT_CHECKS_MAX;
 
 /// [`KEEP_ALIVE`] for the links of nodes and members to the catalogue, which must always be ready.
 pub const CATALOGUE_KEEP_ALIVE: Duration = Duration::from_secs(1);

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use mneme_host::sync::{lock, read_lock, write_lock};
+use mneme_proto::first_version::Server;
 use mneme_proto::frame::{FrameError, FrameHeader, FrameKind};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::translation::Server;
 use quinn::{ConnectionError, ReadError, RecvStream, SendStream, VarInt, WriteError};
 use tokio::time::timeout_at;
 
@@ -91,13 +91,9 @@ pub(crate) fn check_request(header: &FrameHeader, request: u64) -> Result<(), Fr
 }
 
 impl Answer {
-    /// Checks that a received frame answers `request`, and converts it from `wire`.
-    pub(crate) fn checked(mut self, request: u64, wire: Wire) -> Result<Self, FrameError> {
+    /// Checks that a received frame answers `request`.
+    pub(crate) fn checked(self, request: u64) -> Result<Self, FrameError> {
         check_request(&self.header, request)?;
-        if !wire.is_today(self.kind) {
-            let body = self.body.into_contiguous();
-            self.body = wire.answer_today(self.kind, body)?.into();
-        }
         Ok(self)
     }
 
@@ -176,10 +172,6 @@ impl Link {
             .is_some_and(|own| !own.principal.role.may_serve());
         if !(is_to_node || is_client) || self.is_closed() {
             return;
-        }
-        if !is_to_node && self.version() <= mneme_proto::wire4::VERSION {
-            // Such a member would close the link between two keep-alives.
-            return ping(&connected.quic);
         }
         let stats = connected.quic.stats();
         let mut silence = lock(&self.0.silence);
@@ -295,10 +287,9 @@ impl Link {
         deadline: Instant,
     ) -> Result<Answer, NetError> {
         let wire = self.0.wire;
-        let body = match wire.request(kind, body) {
-            Ok(body) => body,
-            Err(refusal) => return Ok(Answer::refused(request, &refusal)),
-        };
+        if let Err(refusal) = wire.check(kind, &body) {
+            return Ok(Answer::refused(request, &refusal));
+        }
         let mut parts = request_parts(wire.version, kind, request, body, Some(deadline))?;
         let mut waiting_for = "a stream slot";
         let exchange = async {
@@ -321,7 +312,7 @@ impl Link {
             let read = read_frame(&mut call.recv).await;
             let (header, kind, body) = read.map_err(|fault| self.read_error(fault))?;
             call.done = true;
-            Ok(Answer { header, kind, body }.checked(request, wire)?)
+            Ok(Answer { header, kind, body }.checked(request)?)
         };
         match timeout_at(deadline.into(), exchange).await {
             Ok(result) => result,

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use mneme_host::{clock, random};
-use tokio::time::timeout_at;
 
 use crate::addr::HostPort;
 use crate::background::{Background, SingleFlight};
@@ -292,18 +291,6 @@ impl PeerLink {
         let open = || self.clone().fill_pool();
         let opened = self.0.tcp.opening.join(&background, deadline, open).await;
         opened.unwrap_or(Err(NoLink::Deadline("a TCP connection")))
-    }
-
-    /// Opens and returns a TCP connection. Returns `None` if TCP is suspended or none opens by
-    /// `deadline`. A connection that opens late joins the pool.
-    pub async fn new_tcp(&self, deadline: Instant) -> Option<TcpConnection> {
-        let open = || self.untracked().spawn(self.clone().open_tcp());
-        let opening = self.0.tcp.may_open().then(open)?;
-        timeout_at(deadline.into(), opening)
-            .await
-            .ok()?
-            .ok()?
-            .ok()?
     }
 
     /// Describes the limit that has recently kept a TCP connection from being opened, if any.

@@ -13,7 +13,6 @@ use crate::frames::{BadFrame, ReadFault, frame_parts, read_frame, write_frame};
 use crate::limits::REQUEST_READ_TIMEOUT;
 use crate::link::{CODE_ABANDONED, Link};
 use crate::pieces;
-use crate::versions::Wire;
 
 /// An incoming request: read it, then answer or refuse it. If it is dropped without either, the
 /// caller gets [`NetError::Abandoned`].
@@ -25,14 +24,14 @@ pub struct Request {
     /// The id that the answer echoes; known once read.
     id: u64,
     /// The wire version of the request, which its answer must use.
-    wire: Wire,
+    version: u16,
     answered: bool,
 }
 
 impl Request {
     pub(crate) fn new(link: Link, send: SendStream, recv: RecvStream) -> Self {
         Self {
-            wire: link.wire(),
+            version: link.version(),
             link,
             send,
             recv,
@@ -68,17 +67,8 @@ impl Request {
         match read {
             Ok((header, kind, body)) => {
                 self.id = header.request.get();
-                self.wire.version = header.version.get();
-                if self.wire.is_today(kind) {
-                    return Ok((header, kind, body));
-                }
-                match self.wire.request_today(kind, body.into_contiguous()) {
-                    Ok(body) => Ok((header, kind, body.into())),
-                    Err(refusal) => {
-                        let _ = self.send_refusal(&refusal).await;
-                        Err(NetError::Frame(refused_request(&refusal)))
-                    }
-                }
+                self.version = header.version.get();
+                Ok((header, kind, body))
             }
             Err(ReadFault::Frame(BadFrame { request, error })) => {
                 self.id = request;
@@ -112,8 +102,7 @@ impl Request {
         piece_bytes: usize,
         mut pace: impl AsyncFnMut(&mut [Bytes]),
     ) -> Result<(), NetError> {
-        let (kind, body) = self.wire.answer(kind, body);
-        let parts = frame_parts(self.wire.version, kind, self.id, body)?;
+        let parts = frame_parts(self.version, kind, self.id, body)?;
         let mut pieces = pieces::split(parts, piece_bytes);
         let mut last = pieces.pop().expect("a frame has a header");
         for mut piece in pieces {
@@ -150,8 +139,7 @@ impl Request {
     }
 
     async fn write(&mut self, kind: FrameKind, body: Vec<Bytes>) -> Result<(), NetError> {
-        let (kind, body) = self.wire.answer(kind, body);
-        let mut parts = frame_parts(self.wire.version, kind, self.id, body)?;
+        let mut parts = frame_parts(self.version, kind, self.id, body)?;
         let written = write_frame(&mut self.send, &mut parts).await;
         written.map_err(|error| self.link.write_error(&error))?;
         self.answered = true;
@@ -166,14 +154,6 @@ impl Drop for Request {
             let _ = self.send.reset(CODE_ABANDONED);
         }
         self.link.one_less();
-    }
-}
-
-/// The error for a request of an older wire version that could not be converted.
-pub(crate) fn refused_request(refusal: &Refusal) -> FrameError {
-    FrameError::Malformed {
-        what: "request",
-        why: refusal.to_string(),
     }
 }
 

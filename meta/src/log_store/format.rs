@@ -31,7 +31,7 @@ use mneme_proto::since;
 use mneme_proto::tags::{Section, TagError};
 use mneme_proto::version::{
     CATALOGUE_VERSION, CATALOGUE_VERSION_FIRST, CATALOGUE_VERSION_TAGGED, CLUSTER_VERSION_FIFTH,
-    CLUSTER_VERSION_FOURTH, CLUSTER_VERSION_THIRD,
+    CLUSTER_VERSION_FOURTH, CLUSTER_VERSION_SIXTH, CLUSTER_VERSION_THIRD,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -110,7 +110,8 @@ pub(crate) fn cluster_version<T: Serialize>(value: &T) -> u32 {
             ..CATALOGUE_VERSION_TAGGED => 0,
             CATALOGUE_VERSION_TAGGED => section.cluster_version().max(CLUSTER_VERSION_THIRD),
             7 => section.cluster_version().max(CLUSTER_VERSION_FOURTH),
-            _ => section.cluster_version().max(CLUSTER_VERSION_FIFTH),
+            8 => section.cluster_version().max(CLUSTER_VERSION_FIFTH),
+            _ => section.cluster_version().max(CLUSTER_VERSION_SIXTH),
         }
     })
 }

@@ -12,8 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::{DiskId, MemberId, MemberNode, TypeConfig};
 
-pub use self::Message as Letter;
-
 /// A message from one member to another.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Message {

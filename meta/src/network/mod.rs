@@ -32,8 +32,6 @@ use crate::network::message::{Content, Piece, Reply};
 use crate::network::transport::{Transport, TransportError};
 use crate::raft::{MemberId, MemberNode, TypeConfig};
 
-pub use self::{message as letter, transport as post};
-
 /// The future of an encoded reply, or of a one-line reason why there is none.
 pub type Sent = Pin<Box<dyn Future<Output = Result<Vec<u8>, String>> + Send>>;
 

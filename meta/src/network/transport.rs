@@ -14,8 +14,6 @@ use crate::network::message::{Content, Message, Reply};
 use crate::network::{CertEnds, Wire};
 use crate::raft::{MemberId, MemberNode};
 
-pub use self::{Transport as Post, TransportError as PostError};
-
 /// Why a message got no usable reply.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {

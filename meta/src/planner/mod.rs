@@ -25,7 +25,6 @@ use mneme_proto::ids::{Epoch, NodeId, ShardId, TableGeneration, TableId};
 use mneme_proto::maintenance::MoveCause;
 use mneme_proto::map::TableState;
 use mneme_proto::schema::Durability;
-use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
 use crate::limits::{
     MOVES_PER_NODE, MOVES_SMALL_BYTES, MOVES_STARTED_MAX, PLANNED_SHARD_BYTES_MIN,
@@ -220,9 +219,7 @@ fn shards<'a>(state: &'a State, observed: &'a Observed) -> impl Iterator<Item = 
     made.flat_map(move |table| {
         let bytes = observed.table_bytes.get(&table.id).copied().unwrap_or(0);
         let bytes = (bytes / table.shards.len().max(1) as u64).max(PLANNED_SHARD_BYTES_MIN);
-        let is_logged = table.takes_pushes()
-            && table.spec.durability == Durability::Disk
-            && state.upkeep().version >= CLUSTER_VERSION_THIRD;
+        let is_logged = table.takes_pushes() && table.spec.durability == Durability::Disk;
         table.replica_sets().map(move |(id, set)| Shard {
             table,
             id,

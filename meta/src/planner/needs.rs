@@ -6,7 +6,6 @@ use mneme_proto::health::Sickness;
 use mneme_proto::ids::NodeId;
 use mneme_proto::maintenance::MoveCause;
 use mneme_proto::moves::is_outdated;
-use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
 use super::{Planner, Shard, TaskState};
 use crate::limits::SPREAD_LOAD_MAX;
@@ -91,10 +90,6 @@ impl<'a> Planner<'a> {
         let mut copies = shard.set.members();
         let leaving = copies.find(|copy| copy.node == leaver && !copy.gone && !table.loading)?;
         let previous = Some(table.previous).filter(|g| g.0 > 0 && leaving.contents.contains_key(g));
-        let can_check = |copy: &ReplicaRecord| {
-            let node = self.state.node(copy.node);
-            node.is_some_and(|node| node.versions.max >= CLUSTER_VERSION_THIRD)
-        };
         let checked = &self.observed.copies.checked;
         for version in [table.generation].into_iter().chain(previous) {
             let is_good = |copy: &&ReplicaRecord| {
@@ -109,8 +104,7 @@ impl<'a> Planner<'a> {
             let good = || shard.set.members().filter(is_good);
             let why = match good().map(is_checked).max() {
                 Some(true) => continue,
-                Some(false) if good().any(can_check) => return Some(TaskState::Local),
-                Some(false) => "the copy that stays cannot be checked: upgrade its node".into(),
+                Some(false) => return Some(TaskState::Local),
                 None if version == table.generation => {
                     "no other copy is good: see `mneme status`".into()
                 }

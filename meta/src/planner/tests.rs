@@ -206,7 +206,7 @@ fn a_dead_node_is_waited_for_and_then_replaced_in_another_domain() {
 fn a_returning_node_keeps_its_turn_until_its_attempts_are_used_up() {
     let mut cluster = Cluster::new(&[]);
     cluster.state = State::default();
-    let found = HistoryChange::Found(1.into(), CLUSTER_VERSION_THIRD);
+    let found = HistoryChange::Found(1.into(), mneme_proto::version::CLUSTER_VERSION_FIFTH);
     cluster.apply(Command::History(found));
     for domain in ["a", "b", "c"] {
         cluster.add_node(domain, 100);

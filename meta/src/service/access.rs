@@ -388,7 +388,7 @@ fn permitted(
     // Only a principal that may list the table is told its name.
     let named = found.ok().filter(|_| has.is_some());
     Err(Refusal::NotPermitted {
-        principal: peer.recorded(state).name,
+        principal: peer.recorded().name,
         table: named.map_or_else(|| table.to_string(), |record| record.spec.name.clone()),
         needs,
         has,

@@ -15,7 +15,6 @@ use mneme_proto::map_update::MapUpdate;
 use mneme_proto::publish::EraseStep;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::NOT_FOUNDED;
-use mneme_proto::version::{CLUSTER_VERSION_FIFTH, CLUSTER_VERSION_FOURTH};
 use ring::digest::{Context, SHA256};
 
 use crate::raft::{DiskId, MemberNode};
@@ -186,7 +185,7 @@ impl Member {
         mut request: CatalogueRequest,
     ) -> Answer {
         let (identity, recorded) = if access::takes_effect_once(&request) {
-            let recorded = self.view.read(|state| peer.recorded(state));
+            let recorded = peer.recorded();
             (identity(number, &request), recorded.to_string())
         } else {
             (0, String::new())
@@ -355,7 +354,7 @@ impl Member {
                 let answer = self.read_bundles(peer, *query);
                 self.group.while_leading(answer).await?
             }
-            Ask::Backup => self.backup(peer),
+            Ask::Backup => self.backup(),
             Ask::Refuses { name, position } => self.note_refusal(name, position).await,
             Ask::RejoinNode { name } => self.rejoin_node(origin, name).await,
             Ask::Revoke(revocation) => self.revoke(origin, revocation).await,
@@ -388,8 +387,8 @@ impl Member {
             Ask::Maintain(change) => self.maintain(origin, change).await,
             Ask::EvenPrimaries(evens) => self.set_even_primaries(origin, evens).await,
             Ask::ListMoves { with_rebalance } => Ok(self.moves_status(peer, with_rebalance)),
-            Ask::Stoppable { node } => self.stop_obstacles(peer, &node).await,
-            Ask::ListRemovedCopies { table } => self.removed_copies(peer, &table),
+            Ask::Stoppable { node } => self.stop_obstacles(&node).await,
+            Ask::ListRemovedCopies { table } => self.removed_copies(&table),
             Ask::RestoreRemovedCopies { table, copies } => {
                 let restore = Command::RestoreRemoved { table, copies };
                 self.write_and_replan(origin.once(restore)).await
@@ -491,7 +490,7 @@ impl LeaderView<'_> {
                     _ => Vec::new(),
                 };
                 let command = Command::Erase(table, step, stand_ins);
-                self.dated(CLUSTER_VERSION_FIFTH, command)
+                dated(command)
             }
             Ask::ReleasePrevious { table } => Command::ReleasePrevious { table },
             Ask::RestoreMutable { table } => Command::RestoreMutable { table },
@@ -501,11 +500,7 @@ impl LeaderView<'_> {
             Ask::SetReadOnly {
                 repository,
                 read_only,
-            } => {
-                let what = "a read-only repository";
-                self.state.upkeep().check_second_version(what)?;
-                Command::SetReadOnly(repository, read_only)
-            }
+            } => Command::SetReadOnly(repository, read_only),
             Ask::RenameNode { from, to } => Command::RenameNode { from, to },
             Ask::ReplaceLostShards { table } => {
                 let moves = self.replacements(&table, State::shards_on_dead_nodes)?;
@@ -515,18 +510,13 @@ impl LeaderView<'_> {
                 table,
                 generation,
                 replicas,
-            } => self.dated(
-                CLUSTER_VERSION_FOURTH,
-                Command::Publish {
-                    table,
-                    generation,
-                    replicas,
-                    keep_mutable: true,
-                },
-            ),
-            Ask::PublishAll(switches) => {
-                self.dated(CLUSTER_VERSION_FOURTH, Command::PublishAll(switches))
-            }
+            } => dated(Command::Publish {
+                table,
+                generation,
+                replicas,
+                keep_mutable: true,
+            }),
+            Ask::PublishAll(switches) => dated(Command::PublishAll(switches)),
             Ask::NoteVersion {
                 table,
                 generation,
@@ -553,17 +543,13 @@ impl LeaderView<'_> {
         })
     }
 
-    /// Adds the time to a command, if the cluster version is one in which all members use it.
-    fn dated(&self, since: u32, command: Command) -> Command {
-        if self.state.upkeep().version >= since {
-            Command::Dated(now_ms(), command.into())
-        } else {
-            command
-        }
-    }
-
     fn list_tables(&self, peer: &Caller) -> CatalogueResponse {
         let shown = |table: &TableRecord| access::may_read(peer, table, self.state);
         CatalogueResponse::Tables(self.leases.counts.summaries(self.state, shown))
     }
+}
+
+/// Adds the leader's time to a command.
+fn dated(command: Command) -> Command {
+    Command::Dated(now_ms(), command.into())
 }

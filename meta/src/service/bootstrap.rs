@@ -11,7 +11,6 @@ use mneme_proto::ids::ClusterId;
 use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::Code;
-use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use openraft::ServerState;
 use tokio::time::{sleep, timeout};
 
@@ -19,6 +18,7 @@ use crate::limits::{
     CATCH_UP_WAIT, JOIN_WARNED_AFTER, OFFER_INTERVAL, READY_POLL_INTERVAL, SEEDS_WAIT,
 };
 use crate::service::member::{Declined, Member};
+use crate::service::old_cluster::{is_current, version_of};
 use crate::service::{Catalogue, CatalogueOpenError};
 use crate::state::command::Command;
 use crate::state::history::HistoryChange;
@@ -84,16 +84,12 @@ impl Member {
                 return Ok(());
             }
             let follows = known && leader.is_some_and(|leader| leader != self.id);
-            if is_stored && follows && self.view.read(|state| state.cluster().is_some()) {
+            if is_stored && follows && self.view.read(is_current) {
                 return Ok(());
             }
             // Not every step changes Raft's metrics, so poll as well.
             let _ = timeout(READY_POLL_INTERVAL, metrics.changed()).await;
         }
-    }
-
-    pub async fn settle(&self) -> Result<(), String> {
-        self.until_ready().await
     }
 
     /// If the cluster has no id yet, writes one with the newest cluster version. A crash after
@@ -105,11 +101,8 @@ impl Member {
                 // Derived from the founder's random disk id. 0 means "no cluster" in region
                 // headers.
                 let cluster = ClusterId(mix64(self.disk().0).max(1));
-                let found = match cluster_versions().max {
-                    CLUSTER_VERSION_FIRST => Command::Found { cluster },
-                    newest => Command::History(HistoryChange::Found(cluster, newest)),
-                };
-                self.write(found).await?;
+                let found = HistoryChange::Found(cluster, cluster_versions().max);
+                self.write(Command::History(found)).await?;
             }
             Ok(())
         };
@@ -188,6 +181,11 @@ impl Member {
         let (member, node) = self.transport.me();
         let mut last_error = String::new();
         loop {
+            if let Some(version) = version_of(catalogue).await
+                && let Err(why) = cluster_versions().check("this member", version)
+            {
+                return why;
+            }
             let join = CatalogueRequest::Join {
                 member,
                 disk: node.disk.0,
@@ -207,8 +205,7 @@ impl Member {
                 }
             }
             if self.was_emptied() {
-                // The member itself knows that its old disk is gone. A leader of release 0.4.0 or
-                // older refuses this, and the warning above then names the operator's command.
+                // The member itself knows that its old disk is gone.
                 let add = CatalogueRequest::AddMember { member };
                 let _ = catalogue.ask(add, clock::now() + CATCH_UP_WAIT).await;
             }

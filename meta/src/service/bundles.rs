@@ -10,7 +10,6 @@ use mneme_proto::bundle::{
 use mneme_proto::control::{CatalogueResponse, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use tokio::time::{Instant, timeout_at};
 
 use crate::limits::WATCH_WAIT;
@@ -46,7 +45,7 @@ fn permitted<'a>(
         (_, Some(_)) => "",
     };
     let verb = needs.verb();
-    let who = peer.recorded(state).name;
+    let who = peer.recorded().name;
     let action = format!(
         "{verb} bundle '{name}': {absent}its admin can run \
          `mneme bundle grant {name} {who} {needs}`"
@@ -189,9 +188,7 @@ impl Member {
     ) -> Answer {
         self.check_no_rebuild_pending()?;
         let (by, is_repeated, at_stake) = self.view.read(|state| {
-            let upkeep = state.upkeep();
-            upkeep.check_version("a bundle", CLUSTER_VERSION_FOURTH)?;
-            let by = (origin.peer.role == Role::Client).then(|| origin.peer.recorded(state).name);
+            let by = (origin.peer.role == Role::Client).then(|| origin.peer.recorded().name);
             let is_repeated = origin.is_answered(state);
             if by.is_some() && !is_repeated {
                 check_edit(origin.peer, &name, &edit, state)?;

@@ -5,11 +5,7 @@ use std::ops::Deref;
 
 use mneme_net::{Certificate, Principal};
 use mneme_proto::grantee::Grantee;
-use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::TableSpec;
-use mneme_proto::tenant::{TENANT_DEFAULT, split_name};
-
-use crate::state::State;
+use mneme_proto::tenant::TENANT_DEFAULT;
 
 /// A principal with its tenant. It displays as `client 'red/ann'`, or without a tenant as the
 /// principal does.
@@ -21,10 +17,6 @@ pub(super) struct Caller {
     /// The names under which the caller's grants may be stored: its bare name, its name within its
     /// tenant, and the name for the whole tenant.
     pub(super) grantees: [String; 3],
-    /// Whether the caller runs release 0.3.0 or older, and so expects listed names without tenant.
-    pub(super) is_released: bool,
-    /// Whether the caller runs a release after 0.5.0.
-    pub(super) knows_bundles: bool,
 }
 
 impl Caller {
@@ -36,29 +28,6 @@ impl Caller {
             grantees: [Grantee::Name(name), within, Grantee::Tenant(own)].map(|g| g.to_string()),
             principal,
             tenant,
-            is_released: false,
-            knows_bundles: true,
-        }
-    }
-
-    /// Refuses a quantized table to an earlier release, which would take its codes for values.
-    pub(super) fn check_can_decode(&self, spec: &TableSpec) -> Result<(), Refusal> {
-        if !self.is_released || spec.schema.quantization().is_none() {
-            return Ok(());
-        }
-        Err(Refusal::table_state(
-            spec.name.clone(),
-            "quantized",
-            "a client of release 0.3.0 or older cannot decode its rows; upgrade it",
-        ))
-    }
-
-    /// Formats the name `TENANT/TABLE` as this caller expects it in lists of moves or obstacles.
-    pub(super) fn table_name(&self, full_name: &str) -> String {
-        if self.is_released {
-            split_name(full_name, "").1.into()
-        } else {
-            full_name.into()
         }
     }
 
@@ -69,11 +38,9 @@ impl Caller {
         Grantee::InTenant { tenant, name }
     }
 
-    /// The caller as the state records it. Before cluster version 2 its name lacks the tenant.
-    pub(super) fn recorded(&self, state: &State) -> Principal {
-        let tenant = self.tenant.as_deref();
-        self.principal
-            .within(tenant.filter(|_| state.upkeep().has_second_version()))
+    /// The caller as the state records it.
+    pub(super) fn recorded(&self) -> Principal {
+        self.principal.within(self.tenant.as_deref())
     }
 
     /// The tenant that it belongs to.

@@ -136,10 +136,7 @@ pub(super) fn node_problems(state: &State, leases: &Leases, now: Duration) -> Ve
                 .sickness(state, node, now)
                 .is_some_and(|s| !s.1.is_zero());
             let what = match leases.fault(node) {
-                Some(fault) if state.upkeep().has_second_version() => fault.into(),
-                Some(fault) => {
-                    format!("{fault}; other copies take over only after `mneme cluster finalize`")
-                }
+                Some(fault) => fault.into(),
                 None if sickness == Sickness::CutOff && is_unhealthy => {
                     "it reaches the catalogue but not other nodes, which reach each other: check \
                      its network"

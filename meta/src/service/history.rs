@@ -105,9 +105,7 @@ impl Member {
         let (known, is_recordable) = self.view.read(|state| {
             let known = state.history().refusing().get(&name).copied();
             let has_room = known.is_some() || state.history().refusing().len() < NODES_MAX;
-            let is_recordable =
-                state.upkeep().has_second_version() && !state.went_through(position);
-            (known, is_recordable && has_room)
+            (known, has_room && !state.went_through(position))
         });
         let known = known.filter(|known| known.position == position);
         if known.is_none() && is_recordable {
@@ -122,8 +120,6 @@ impl Member {
 
     /// Readmits a node that has followed another history, at an operator's request.
     pub(super) async fn rejoin_node(&self, origin: &RequestOrigin<'_>, name: String) -> Answer {
-        self.view
-            .read(|s| s.upkeep().check_second_version("node rejoin"))?;
         let command = Command::History(HistoryChange::TakeBack(name));
         let outcome = self.write(origin.once(command)).await?;
         self.wake_for_promotions();

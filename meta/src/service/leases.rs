@@ -126,14 +126,6 @@ impl Leases {
         self.heard.entry(node).and_modify(|h| h.disk = Some(disk));
     }
 
-    pub fn hear(&mut self, id: NodeId, process: Incarnation, at: Duration, pools: Vec<PoolReport>) {
-        self.record_heartbeat(id, process, at, pools);
-    }
-
-    pub fn hear_disk(&mut self, node: NodeId, disk: DiskReport) {
-        self.record_disk(node, disk);
-    }
-
     /// The node's latest disk report.
     #[must_use]
     pub fn disk(&self, node: NodeId) -> Option<&DiskReport> {

@@ -147,9 +147,7 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     };
     let number = header.request.get();
     let given_up = request.given_up();
-    let mut peer = Caller::from(&*request.link().certificate());
-    peer.is_released = request.link().version() <= mneme_proto::wire3::VERSION;
-    peer.knows_bundles = request.link().version() > mneme_proto::wire5::VERSION;
+    let peer = Caller::from(&*request.link().certificate());
     // A command in flight may still be committed after its caller has gone. A retry is then
     // recognised by its request number, or finds the change already made. A request that is
     // audited goes on, so that its line is written.

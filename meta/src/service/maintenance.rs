@@ -21,6 +21,7 @@ use crate::service::answer::{Answer, RequestOrigin, done};
 use crate::service::caller::Caller;
 use crate::service::leader::LeaderView;
 use crate::service::member::Member;
+use crate::service::old_cluster::is_current;
 use crate::state::State;
 use crate::state::command::Command;
 use crate::state::maintenance::Announcer;
@@ -89,7 +90,7 @@ impl Member {
         Ok(self.moves_status(origin.peer, false))
     }
 
-    pub(super) async fn stop_obstacles(&self, peer: &Caller, node: &str) -> Answer {
+    pub(super) async fn stop_obstacles(&self, node: &str) -> Answer {
         let reports = self.leader.fresh_copy_reports().await;
         let (state, mut observed) = self.observe();
         observed.copies.silent.extend(&reports.silent);
@@ -102,9 +103,6 @@ impl Member {
                     shards_below_min_replicas: 0,
                 });
             }
-        }
-        for obstacle in &mut obstacles {
-            obstacle.table = peer.table_name(&obstacle.table);
         }
         Ok(CatalogueResponse::StopObstacles(obstacles))
     }
@@ -156,12 +154,9 @@ impl Member {
         })
     }
 
-    pub(super) fn removed_copies(&self, peer: &Caller, table: &TableRef) -> Answer {
+    pub(super) fn removed_copies(&self, table: &TableRef) -> Answer {
         let list = |state: &State| state.table(table).map(|t| state.removed_copies(t));
-        let mut copies = self.view.read(list)?;
-        // A client of release 0.3.0 fails unless every listed node answers.
-        copies.retain(|copy| !(peer.is_released && copy.node.dead));
-        Ok(CatalogueResponse::RemovedCopies(copies))
+        Ok(CatalogueResponse::RemovedCopies(self.view.read(list)?))
     }
 
     /// Commits a command after which other promotions or moves may be possible.
@@ -224,7 +219,7 @@ impl Member {
         let member = self.id;
         let versions = cluster_versions();
         loop {
-            let is_due = |s: &State| s.cluster().is_some() && s.upkeep().member(member) != versions;
+            let is_due = |s: &State| is_current(s) && s.upkeep().member(member) != versions;
             if self.view.read(is_due) {
                 let versions = versions.clone();
                 // A failed attempt is repeated in the next round.
@@ -243,9 +238,10 @@ impl Member {
     }
 }
 
-/// Checks that this process speaks the cluster version of `state`.
+/// Checks that the cluster has not outgrown this process. A version that is too low is raised.
 pub(super) fn check_version(state: &State) -> Result<(), String> {
-    cluster_versions().check("this member", state.upkeep().version)
+    let own = cluster_versions();
+    own.check("this member", state.upkeep().version.max(own.min))
 }
 
 /// Sums up the tasks of the tables that `peer` may read (I-13).
@@ -271,7 +267,7 @@ fn groups(state: &State, peer: &Caller, tasks: Vec<Task>, progress: &Progress) -
         };
         let key = (plan.cause, id, from, waits_for.clone());
         let group = groups.entry(key).or_insert_with(|| {
-            let mut group = MoveGroup::new(peer.table_name(&table.spec.full_name()), plan.cause);
+            let mut group = MoveGroup::new(table.spec.full_name(), plan.cause);
             group.from = name(from);
             group.waits_for = waits_for;
             group

@@ -29,6 +29,7 @@ use crate::service::leader::LeaderState;
 use crate::service::member_health::Findings;
 use crate::service::membership::{RaftGroup, maintain_membership};
 use crate::service::mover::move_copies;
+use crate::service::old_cluster::{is_current, is_old};
 use crate::service::rebuild::RebuildRecords;
 use crate::service::rounds::Rounds;
 use crate::service::shared_maps::SharedMaps;
@@ -71,6 +72,8 @@ pub struct Member {
     pub(super) placing: tokio::sync::Mutex<()>,
     /// Serialises the recording of the leader's id.
     pub(super) recording: tokio::sync::Mutex<()>,
+    /// Serialises the raising of an old cluster's version.
+    pub(super) raising: tokio::sync::Mutex<()>,
     /// True once the member has been removed from its group and has recorded that on disk.
     pub(super) removed: watch::Sender<bool>,
     /// Wakes the control loop.
@@ -151,6 +154,7 @@ impl Member {
             removals: Batcher::new(REMOVALS_PER_ENTRY),
             placing: tokio::sync::Mutex::default(),
             recording: tokio::sync::Mutex::default(),
+            raising: tokio::sync::Mutex::default(),
             removed: watch::Sender::new(false),
             controller: Arc::default(),
             mover: Arc::default(),
@@ -230,15 +234,21 @@ impl Member {
     }
 
     /// Prepares a linearizable read with one quorum round: waits until this member has applied
-    /// every change that was acknowledged before the call.
+    /// every change that was acknowledged before the call. No request is answered without it, so an
+    /// old cluster's version is raised here.
     pub(super) async fn linearizable(&self) -> Result<(), Declined> {
         // This leader is stepping down, and followers would take a quorum round for a heartbeat.
         if self.elections.gives_way() && self.group.members().len() > 1 {
             return Err(Declined::NotLeader(None));
         }
         let term = self.rounds.next().await?;
-        let (mut leases, now) = self.leader.leases();
-        leases.lead(term, now);
+        {
+            let (mut leases, now) = self.leader.leases();
+            leases.lead(term, now);
+        }
+        if self.view.read(is_old) {
+            Box::pin(self.raise_version()).await?;
+        }
         Ok(())
     }
 
@@ -276,7 +286,7 @@ impl Member {
         if state == ServerState::Leader && !self.group.leads() {
             return Err("it leads, but no majority of the members answers it".into());
         }
-        if self.view.read(|state| state.cluster().is_none()) {
+        if !self.view.read(is_current) {
             return Err("the log is not applied yet".into());
         }
         Ok(())

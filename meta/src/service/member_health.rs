@@ -5,7 +5,6 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use mneme_host::sync::lock;
-use mneme_proto::version::CLUSTER_VERSION_THIRD;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -68,10 +67,7 @@ impl Member {
         if id == self.id {
             return self.check_storage().err();
         }
-        let question = match self.view.read(|state| state.upkeep().member(id).max) {
-            CLUSTER_VERSION_THIRD.. => Content::Health(due_index),
-            _ => Content::Ping,
-        };
+        let question = Content::Health(due_index);
         let transport = &self.transport;
         let reply = transport.send(id, &node, question, MEMBER_CHECK_INTERVAL);
         match reply.await {

@@ -23,6 +23,7 @@ mod member_health;
 mod membership;
 mod mover;
 mod nodes;
+mod old_cluster;
 mod placing;
 mod rates;
 mod rebuild;
@@ -193,12 +194,13 @@ impl Catalogue {
         if !founds && !CatalogueStore::exists(&path) {
             return Err(not_initialised());
         }
+        let failed = |why| CatalogueOpenError::raft(&path, why);
+        old_cluster::prepare(&options).await.map_err(failed)?;
         let store = CatalogueStore::open(&path, options.id)?;
         let released = Box::pin(store.released());
         let endpoint = Endpoint::bind(options.listen, options.identity, options.links)?;
         let address = advertised(endpoint.local_addr(), options.advertise.as_ref())
             .map_err(CatalogueOpenError::Address)?;
-        let failed = |why| CatalogueOpenError::raft(&path, why);
         let setup = MemberSetup {
             id: options.id,
             store,

@@ -7,7 +7,6 @@ use mneme_proto::heartbeat::Vitals;
 use mneme_proto::ids::{Incarnation, NodeId, TableId};
 use mneme_proto::limits::SHARDS_MAX;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
 use crate::limits::MAPS_BYTES;
 use crate::service::answer::{Answer, done, unexpected};
@@ -173,7 +172,7 @@ impl Member {
         let by = (node, incarnation);
         let fits_batch = copies.len() <= SHARDS_MAX as usize;
         let removal = Command::RemoveCopies { by, table, copies };
-        if !fits_batch || self.view.read(|state| state.upkeep().version) < CLUSTER_VERSION_THIRD {
+        if !fits_batch {
             return self.write_report(removal).await;
         }
         let write = |removals| async {

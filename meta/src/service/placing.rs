@@ -9,12 +9,10 @@ use mneme_proto::control::TableRef;
 use mneme_proto::health::Sickness;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use mneme_proto::map::TableState;
-use mneme_proto::quantization::Quantization;
 use mneme_proto::readable::bytes;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{SchemaError, TableSpec, TierChoice};
 use mneme_proto::table_options::{RowSeed, TableOptions};
-use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
 use crate::limits::UNSIZED_NODES_MAX;
 use crate::placement::{
@@ -30,17 +28,8 @@ use crate::state::State;
 use crate::state::command::{Command, Move, Outcome};
 use crate::state::record::{ShardRecord, TableRecord};
 
-/// The feature's name in the refusal that a cluster of too old a version gives.
-const DISK_TIER: &str = "tier disk";
-
 /// Selects the shards of a table whose replica sets get new copies.
 type Choose = fn(&State, &TableRecord) -> Vec<ShardIndex>;
-
-/// Refuses `padded` if the rows cannot be padded, or an old catalogue member might not store it.
-fn check_padded(state: &State, spec: &TableSpec) -> Result<(), Refusal> {
-    TableOptions::check_paddable(spec)?;
-    state.upkeep().check_second_version(TableOptions::PADDED)
-}
 
 /// Refuses options that would load a table from disk onto a node with too little free memory.
 fn check_fits_memory(
@@ -126,21 +115,9 @@ impl Member {
         cache::validate(&spec, &options).map_err(Refusal::from)?;
         let tier = options.tier_of(&spec);
         options.set_tier(&mut spec, tier);
-        let upkeep = self.view.read(|state| state.upkeep().clone());
-        if options.on_disk || options.previous_on_disk {
-            upkeep.check_second_version(DISK_TIER)?;
-        }
-        if options.nodes > 0 {
-            upkeep.check_version(TableOptions::NODES, CLUSTER_VERSION_THIRD)?;
-        }
         if options.padded {
-            self.view.read(|state| check_padded(state, &spec))?;
+            TableOptions::check_paddable(&spec).map_err(Refusal::from)?;
         }
-        if spec.schema.quantization().is_some() {
-            upkeep.check_second_version(Quantization::OPTION)?;
-        }
-        // An older catalogue member could not store this option. The client warns if it is dropped.
-        options.pad_ends_text &= upkeep.has_second_version();
         let name = (spec.tenant.clone(), spec.name.clone());
         let copies = options.copies();
         options.replaced = None;
@@ -165,8 +142,7 @@ impl Member {
         })?;
         options.nodes_max = 0;
         let command = Command::CreateTable {
-            creator: (peer.role == Role::Client)
-                .then(|| self.view.read(|state| peer.recorded(state).name)),
+            creator: (peer.role == Role::Client).then(|| peer.recorded().name),
             request,
             spec,
             loading,
@@ -296,10 +272,7 @@ impl LeaderView<'_> {
         let Self { state, leases, .. } = *self;
         let table = state.table(table)?;
         if value(TableOptions::PADDED).is_some() {
-            check_padded(state, &table.spec)?;
-        }
-        if options.iter().any(TableOptions::is_about_disk) {
-            state.upkeep().check_second_version(DISK_TIER)?;
+            TableOptions::check_paddable(&table.spec)?;
         }
         if table.state() == TableState::Sealed {
             check_fits_memory(state, leases, table, options)?;

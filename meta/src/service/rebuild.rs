@@ -13,13 +13,12 @@ use mneme_proto::lineage::{self, Leader, Lineage};
 use mneme_proto::records::{NodeRecords, RebuildPlan, RememberedTable};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::tenant::ADMIN_PREFIX;
-use mneme_proto::version::{CLUSTER_VERSION_FIRST, CLUSTER_VERSION_SECOND};
+use mneme_proto::version::CLUSTER_VERSIONS;
 use tokio::time::{sleep, timeout};
 
 use crate::limits::{REMEMBER_PARTS_MAX, REMEMBERED_WITHIN, RETURN_WAIT};
 use crate::log_store::format;
 use crate::service::answer::{Answer, RequestOrigin, unexpected};
-use crate::service::caller::Caller;
 use crate::service::member::Member;
 use crate::state::State;
 use crate::state::backup::{self, Restoration};
@@ -148,7 +147,7 @@ fn drop_former_admins(backup: &mut CatalogueBackup, records: &[NodeRecords]) {
 }
 
 /// Returns the rebuild command and its plan. The rebuilt cluster has the lowest version that its
-/// records need, which is 2 or more if they name catalogue leaders. A higher one would shut out the
+/// records need, but at least the oldest that this release speaks. A higher one would shut out the
 /// nodes of an unfinished upgrade.
 fn plan_rebuild(
     upkeep: &Upkeep,
@@ -162,10 +161,7 @@ fn plan_rebuild(
     }
     let (rebuilt, plan) = plan_from(records, backup.as_ref())?;
     let has_history = !lineage.leaders.is_empty();
-    if upkeep.version == CLUSTER_VERSION_FIRST && !has_history && backup.is_none() {
-        return Ok((Command::Rebuild(rebuilt), plan));
-    }
-    let version = format::cluster_version(&(&rebuilt, &backup)).max(CLUSTER_VERSION_SECOND);
+    let version = format::cluster_version(&(&rebuilt, &backup)).max(*CLUSTER_VERSIONS.start());
     upkeep.check_version("this rebuild", version)?;
     if let Some(backup) = &backup {
         let is_same_term = backup.lineage.revision.term() == lineage.revision.term();
@@ -180,12 +176,9 @@ fn plan_rebuild(
         from: lineage.revision,
         term: rebuilt.term,
     };
-    let version = if has_history {
+    if has_history {
         lineage::append(&mut lineage.leaders, leader);
-        version
-    } else {
-        CLUSTER_VERSION_FIRST
-    };
+    }
     let rebuilt = Some((rebuilt, version, lineage.leaders));
     let restoration = Box::new(Restoration { rebuilt, backup });
     Ok((Command::Restore(restoration), plan))
@@ -193,11 +186,9 @@ fn plan_rebuild(
 
 impl Member {
     /// Answers with a backup of the catalogue data that the nodes' records cannot restore.
-    pub(super) fn backup(&self, peer: &Caller) -> Answer {
+    pub(super) fn backup(&self) -> Answer {
         self.check_no_rebuild_pending()?;
-        let mut backup = self.view.read(State::backup);
-        // An earlier release would refuse the whole answer.
-        backup.bundles.retain(|_| peer.knows_bundles);
+        let backup = self.view.read(State::backup);
         Ok(CatalogueResponse::Backup(Box::new(backup)))
     }
 
@@ -309,8 +300,6 @@ impl Member {
     async fn fill(&self, mut backup: CatalogueBackup, dry_run: bool) -> Answer {
         // Bundles are restored after their tables.
         backup.bundles.clear();
-        self.view
-            .read(|s| s.upkeep().check_second_version("--from"))?;
         backup::check(&backup)?;
         if !dry_run {
             let rebuilt = None;

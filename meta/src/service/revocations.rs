@@ -58,8 +58,6 @@ impl Member {
     ) -> Answer {
         let now = clock::wall();
         check(&revocation, now)?;
-        let grantee = Grantee::of(&revocation.name);
-        self.view.read(|state| state.upkeep().check_form(grantee))?;
         let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         let command = Command::Revoke {
             revocation,

@@ -145,7 +145,6 @@ fn readable<'a>(
     let found = state.table(&table);
     access::check(peer, &mut CatalogueRequest::GetMap { table }, state)?;
     let record = found?;
-    peer.check_can_decode(&record.spec)?;
     if peer.role != Role::Node {
         let nodes = state.node_registry();
         state.history().check_undisputed(record, nodes)?;

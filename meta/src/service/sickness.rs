@@ -92,9 +92,6 @@ fn led_sets(state: &State) -> impl Iterator<Item = (ShardId, &ShardRecord, NodeI
 /// before [`promotions`](super::promotions), which relies on the vacancies that it notes.
 pub fn diagnose(state: &State, leases: &mut Leases, now: Duration) -> Vec<Command> {
     leases.note_vacancies(state, now);
-    if !state.upkeep().has_second_version() {
-        return Vec::new();
-    }
     let mut deposed = leases.cut_off_primaries(state, now);
     let cut_off: BTreeSet<_> = deposed.iter().map(|(_, _, node)| *node).collect();
     let mut found = Vec::new();
@@ -187,8 +184,7 @@ impl Leases {
         now: Duration,
     ) -> Option<(Sickness, Duration)> {
         let watched = self.health.nodes.get(&node);
-        let reported = watched.filter(|_| state.upkeep().has_second_version());
-        let sickness = reported
+        let sickness = watched
             .and_then(|w| w.health.disk)
             .or(state.node_registry().sickness(node))?;
         let since = watched.and_then(|watched| watched.unhealthy_since);
@@ -229,7 +225,7 @@ impl Leases {
         let set = table.and_then(|table| table.replica_set(copy.shard));
         let mut members = set.into_iter().flat_map(ShardRecord::members);
         let member = members.find(|member| member.node == copy.node && state.is_live(member));
-        let Some(member) = member.filter(|_| is_sick && state.upkeep().has_second_version()) else {
+        let Some(member) = member.filter(|_| is_sick) else {
             return true;
         };
         let disk = |node| self.health_of(node).and_then(|health| health.disk);

@@ -33,8 +33,7 @@ pub(super) fn last_snapshot(state: &State, table: &TableRef) -> Answer {
             begun_ms,
             age_ms: now_ms().saturating_sub(begun_ms),
         },
-        None if state.upkeep().has_second_version() => LastSnapshot::Never,
-        None => LastSnapshot::Unknown,
+        None => LastSnapshot::Never,
     };
     Ok(CatalogueResponse::LastSnapshot(last))
 }
@@ -51,12 +50,11 @@ impl Member {
                 begun_ms: now_ms().saturating_sub(note.age_ms),
                 tables: readable(note.tables, peer, state),
                 backup: note.backup.filter(|_| peer.role == Role::Admin).map(stage),
-                lacks_bundles: !peer.knows_bundles && state.bundles().next().is_some(),
+                lacks_bundles: false,
             };
             let says_anything = !noted.tables.is_empty() || noted.backup.is_some();
             let takes_snapshots = matches!(peer.role, Role::Admin | Role::Client);
-            (state.upkeep().has_second_version() && says_anything && takes_snapshots)
-                .then_some(noted)
+            (says_anything && takes_snapshots).then_some(noted)
         });
         match noted {
             Some(noted) => done(self.write(Command::NoteSnapshot(noted)).await?),

@@ -250,6 +250,7 @@ impl State {
         self.bundles.records.values()
     }
 
+    /// The record of the bundle of this name.
     #[must_use]
     pub fn bundle(&self, name: &BundleName) -> Option<&BundleRecord> {
         self.bundles.records.get(name)

@@ -40,10 +40,6 @@ impl State {
         found.map(|(index, _)| ShardIndex(index)).collect()
     }
 
-    pub fn stranded(&self, table: &TableRecord) -> Vec<ShardIndex> {
-        self.shards_on_dead_nodes(table)
-    }
-
     /// Moves the shards of a table that is being created off dead nodes. Their leases have expired,
     /// so a shard never has two primaries (I-3).
     pub(super) fn move_shards(&mut self, id: TableId, moves: &[Move]) -> Result<Outcome, Refusal> {

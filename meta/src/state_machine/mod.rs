@@ -17,7 +17,9 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::limits::DISK_FULL_PAUSE;
-use crate::log_store::database::{CatalogueStore, META, Meta, SNAPSHOT, STATE, StoreError, get};
+use crate::log_store::database::{
+    CatalogueStore, LOG, META, Meta, SNAPSHOT, STATE, StoreError, get,
+};
 use crate::log_store::format;
 use crate::raft::{MemberId, MemberNode, StorageResult, TypeConfig};
 use crate::state::State;
@@ -53,6 +55,20 @@ impl StateMachine {
             membership: meta.last_membership,
             installs: watch::Sender::new(()),
         })
+    }
+
+    /// The state and the members that result from the snapshot and the whole log of `store`, even
+    /// from entries that are not known to be committed.
+    pub(crate) fn replay(store: CatalogueStore) -> Result<(State, Membership), StoreError> {
+        let log = store.database().begin_read()?.open_table(LOG)?;
+        let mut machine = Self::open(store)?;
+        let mut state = machine.view.read(State::clone);
+        let first = machine.applied.map_or(0, |applied| applied.index + 1);
+        for found in log.range(first..)? {
+            let entry = format::decode("a log entry", found?.1.value())?;
+            machine.apply_entry(&mut state, entry);
+        }
+        Ok((state, machine.membership))
     }
 
     /// A reader of the state.

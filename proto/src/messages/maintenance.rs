@@ -82,9 +82,7 @@ impl Versions {
         let Self { min, max, release } = self;
         let remedy = match cluster {
             _ if cluster > *max => "start the newer release again",
-            _ if cluster < *min => {
-                "upgrade to the release in between first, and run `mneme cluster finalize`"
-            }
+            _ if cluster < *min => "start release 0.7.0 instead, and run `mneme cluster finalize`",
             _ => return Ok(()),
         };
         Err(format!(

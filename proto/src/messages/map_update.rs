@@ -185,7 +185,7 @@ mod tests {
 
     /// A map whose shards are on these nodes, of which one is dead.
     fn map(revision: u64, placed: &[u32], dead: u64) -> TableMap {
-        let golden = include_bytes!("../../golden/table_map_v4.bin");
+        let golden = include_bytes!("../../golden/table_map_v7.bin");
         let mut map: TableMap = crate::tags::tests::released(golden).remove(0);
         let node = |id| NodeEntry {
             node: NodeId(id),

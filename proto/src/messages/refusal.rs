@@ -374,31 +374,6 @@ impl Refusal {
         }
     }
 
-    /// Converts [`Refusal::OverQuota`] for older clients, which lack it. An exceeded rate becomes a
-    /// refusal that they retry, and any other quota a final one. `None` for other refusals.
-    pub(crate) fn released_quota(&self) -> Option<Self> {
-        let Self::OverQuota {
-            tenant,
-            quota,
-            asked,
-            used,
-            limit,
-            retry_after_ms,
-        } = self
-        else {
-            return None;
-        };
-        Some(match retry_after_ms {
-            Some(_) => Self::unavailable(self.to_string()),
-            None => Self::Limit {
-                what: format!("{} of tenant '{tenant}'", quota.word()),
-                asked: *asked,
-                used: *used,
-                limit: *limit,
-            },
-        })
-    }
-
     /// Whether rows are unavailable until an operator acts, so that a call need not wait for them.
     #[must_use]
     pub fn is_out_of_service(&self) -> bool {

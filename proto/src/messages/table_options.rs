@@ -192,13 +192,6 @@ impl TableOptions {
         }
     }
 
-    /// Whether an option of `SetTable` is about the disk tier, which needs cluster version 2.
-    #[must_use]
-    pub fn is_about_disk((name, value): &(String, String)) -> bool {
-        name == Self::PREVIOUS_ON_DISK
-            || name == Self::TIER && matches!(value.parse(), Ok(TierChoice::Disk))
-    }
-
     /// Whether an option of `SetTable` needs cluster version 4.
     #[must_use]
     pub fn is_of_fourth_version((name, value): &(String, String)) -> bool {

@@ -4,6 +4,5 @@
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
 mod golden;
-mod released;
 mod requests;
 mod samples;

@@ -40,7 +40,7 @@ def test_a_table_is_copied_drained_rebalanced_and_compacted():
         table.compact(wait=True)
         client.grant("t", "ann", None, hard=True)
         np.testing.assert_array_equal(table.pull(keys), rows)
-        assert cluster.finalize() == 5
+        assert cluster.finalize() == 6
         with pytest.raises(mneme.InvalidError, match="no-such"):
             cluster.drain("no-such")
 

@@ -17,6 +17,7 @@ pub struct DiskHealth {
 }
 
 impl DiskHealth {
+    /// Whether the disk's fault is that it does not answer.
     pub const fn hangs(&self) -> bool {
         matches!(self.fault, Some((Sickness::DiskHung, _)))
     }

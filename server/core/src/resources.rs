@@ -118,6 +118,7 @@ pub(crate) fn tcp_connections_max() -> usize {
     (limit / 2).min(TCP_CONNECTIONS_MAX as u64) as usize
 }
 
+/// The number of files that this process has open.
 pub fn open_files() -> u64 {
     let folder = Path::new("/proc/self/fd");
     // Since Linux 6.2 the size of this directory is the number of open files.

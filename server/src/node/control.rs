@@ -46,10 +46,6 @@ impl Background for Node {
         Box::pin(self.answer_control(peer, request))
     }
 
-    fn grantee_of(&self, peer: &Certificate) -> String {
-        self.catalogue.grantee_of(peer)
-    }
-
     fn cluster_version(&self) -> u32 {
         self.catalogue.cluster_version()
     }

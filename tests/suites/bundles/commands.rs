@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use mneme_admin::NewBundleVersion;
 use mneme_tests::files::write_f32_npy;
-use mneme_tests::fleet::NodeSetup;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
 use mneme_tests::{Dev, Fleet, wait_until};
@@ -189,37 +188,6 @@ fn a_number_is_free_again_only_if_its_publisher_has_discarded_it() {
 
     let kept = dev.ok("bundle prune ranker --keep 3")["kept"].clone();
     assert_eq!(kept[0]["why"], "it is among the newest 3");
-}
-
-/// Members of release 0.6.0 must be able to apply every command, with the same result.
-#[test]
-fn numbers_and_erasures_follow_the_old_rules_until_the_upgrade_is_finalized() {
-    let mut fleet = Fleet::start(&[]);
-    fleet.meta.kill();
-    fleet.wipe_member(1);
-    fleet.start_member_after(1, "export MNEME_TEST_CLUSTER_VERSION=4");
-    fleet.add_ready(NodeSetup::with_mib(64));
-    load(&fleet.client(), "users", 1.0, 2, 1).unwrap();
-    let assert_rules = |fleet: &Fleet, are_new: bool| {
-        let client = fleet.client();
-        let begin = || {
-            let new = NewBundleVersion::new("ranker").number(1 + u64::from(are_new));
-            new.begin(&client).map(drop)
-        };
-        begin().unwrap();
-        assert_eq!(begin().is_ok(), are_new);
-        fleet.ok("table publish live --from users");
-        let erased = fleet.ok("table erase users --keys 1");
-        assert_eq!(erased["copies"] != json!([]), are_new);
-        let options = client.table("users").unwrap().map().options;
-        assert_eq!(options.erased_ms > 0, are_new);
-    };
-    assert_rules(&fleet, false);
-    fleet.restart_meta();
-    wait_until(SOON, "cluster version 5", || {
-        fleet.mneme().run("cluster finalize").code == 0
-    });
-    assert_rules(&fleet, true);
 }
 
 #[test]

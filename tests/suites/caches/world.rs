@@ -15,7 +15,6 @@ use mneme_proto::cache::{
 };
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::ids::{Epoch, Generation, ShardIndex};
-use mneme_proto::refusal::Refusal;
 use mneme_server::caches::{Directory, Transfer};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -71,8 +70,6 @@ pub struct World {
     now_ms: Cell<u64>,
     /// Whether messages are lost or late, and shards restart.
     pub has_faults: Cell<bool>,
-    /// Whether the node speaks wire 3.
-    is_released: bool,
     /// The messages and reads so far.
     pub round_trips: Cell<u64>,
     /// The node answers no request after so many round trips.
@@ -125,7 +122,6 @@ impl World {
             spawned: RefCell::default(),
             now_ms: Cell::new(0),
             has_faults: Cell::new(true),
-            is_released: seed % 2 == 1,
             round_trips: Cell::new(0),
             silent_after: Cell::new(u64::MAX),
         })
@@ -481,10 +477,6 @@ impl Peer for Map {
     }
 
     async fn ask(&self, request: CacheRequest) -> Result<CacheResponse, Fault> {
-        let is_new = matches!(request, CacheRequest::Fetch(_) | CacheRequest::Touch(_));
-        if is_new && self.world.is_released {
-            return Err(Fault::Refused(Refusal::Version { theirs: 4, ours: 3 }));
-        }
         if self.world.round_trips.get() >= self.world.silent_after.get() {
             return Err(Fault::Silent);
         }

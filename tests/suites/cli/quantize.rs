@@ -4,9 +4,8 @@
 use mneme_admin::Publish;
 use mneme_client::{PathChoice, Quantization};
 use mneme_proto::schema::TableSpec;
-use mneme_tests::limits::COMMAND;
 use mneme_tests::rows::{Rows, hashed, sgd};
-use mneme_tests::{Dev, Fleet, Process};
+use mneme_tests::{Dev, Fleet};
 use serde_json::json;
 
 /// A cluster whose table `live` has one row of int4, which it took from `train`.
@@ -69,27 +68,4 @@ fn a_quantized_table_never_becomes_mutable() {
         "pull other --keys 1",
         &["unless it is on disk or quantized"],
     );
-}
-
-#[test]
-#[ignore = "needs released binaries"]
-fn released_clients_list_a_quantized_table_and_open_it_from_0_4_0_on() {
-    let dev = published();
-    let binaries = std::env::var_os("MNEME_RELEASED").unwrap();
-    for (minor_version, binary) in (1..).zip(std::env::split_paths(&binaries)) {
-        let run = |line: &str, succeeds| {
-            let line = format!("{line} --config {}", dev.config().display());
-            let mut process = Process::of(&binary, "a released client", line.split_whitespace());
-            assert_eq!(process.wait(COMMAND).success(), succeeds, "{line}");
-            process.stdout() + &process.stderr()
-        };
-        assert!(run("table list", true).contains("live"));
-        assert!(run("status", true).contains("live"));
-        let pulled = run("pull live --keys 7", minor_version >= 4);
-        if minor_version >= 4 {
-            assert_eq!(pulled, dev.mneme().ok("pull live --keys 7").stdout)
-        } else {
-            assert!(pulled.contains("cannot decode its rows"))
-        }
-    }
 }

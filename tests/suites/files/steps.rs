@@ -1,9 +1,7 @@
 //! A row of a table with `step=catch_up` makes up only for steps that it has missed.
 
-use mneme_tests::fleet::NodeSetup;
-use mneme_tests::limits::SOON;
+use mneme_tests::Fleet;
 use mneme_tests::rows::Rows;
-use mneme_tests::{Fleet, wait_until};
 
 const GRADIENT: [f32; 2] = [0.01; 2];
 
@@ -82,24 +80,4 @@ fn an_assign_or_add_leaves_no_steps_to_catch_up() {
             assert!(table.lane(key) > 0.95, "{name}, {mode}");
         }
     }
-}
-
-#[test]
-fn a_written_row_keeps_its_step_until_the_upgrade_is_finalized() {
-    let mut fleet = Fleet::start(&[]);
-    fleet.meta.kill();
-    fleet.wipe_member(1);
-    fleet.start_member_after(1, "export MNEME_TEST_CLUSTER_VERSION=4");
-    fleet.add_ready(NodeSetup::with_mib(64));
-    let table = create(&fleet, "t", "catch_up");
-    table.gradient_at(3, &[1], &GRADIENT);
-    let last_step = || {
-        table.assign(&[1], &[1.0; 2]);
-        table.row_and_state(1).1[4]
-    };
-    assert_eq!(last_step(), 3.0);
-    fleet.restart_meta();
-    wait_until(SOON, "cluster version 5", || {
-        fleet.mneme().run("cluster finalize").code == 0 && last_step() == 0.0
-    });
 }

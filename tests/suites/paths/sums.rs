@@ -49,7 +49,7 @@ fn a_push_of_bags_sends_one_gradient_for_each_bag() {
 
 #[test]
 #[ignore = "needs released binaries"]
-fn a_client_sums_bags_itself_for_a_node_of_the_last_release() {
+fn a_node_of_the_last_release_sums_bags() {
     let binaries = std::env::var_os("MNEME_RELEASED").unwrap();
     let binary = std::env::split_paths(&binaries).last().unwrap();
     let data = tempfile::TempDir::new().unwrap();

@@ -2,10 +2,4 @@
 //! away; names are added beside them. Do not adapt a program here to a change of the client: it
 //! stands for those that nobody can adapt.
 
-mod aliases;
-mod asynchronous;
-mod blocking;
 mod examples;
-mod exports;
-mod habits;
-mod literals;

@@ -40,7 +40,7 @@ fn clients_spread_over_the_fast_cards_and_begin_with_a_near_one() {
     let mut firsts = BTreeSet::new();
     for salt in 0..100 {
         let cpu = salt as u32 % 2;
-        let rails = next_routes(&mut routes(&own, Some(&offers), cpu, salt), |_| true);
+        let rails = next_routes(&mut routes(&own, &offers, cpu, salt), |_| true);
         assert_eq!(rails.len(), RDMA_RAILS_MAX);
         assert!(
             rails
@@ -58,12 +58,7 @@ fn infiniband_is_no_route_to_a_node_on_ethernet() {
     let fabric = Fabric::new(0);
     let host = |ports: &[Card]| Devices::open(&fabric.host(ports).rdma()).unwrap().all();
     let own = host(&[Card::infiniband(), Card::new(IRDMA, "10.0.0.1")]);
-    let found = routes(
-        &own,
-        Some(&offers(&host(&[Card::new(MLX5, "10.0.0.2")]))),
-        0,
-        0,
-    );
+    let found = routes(&own, &offers(&host(&[Card::new(MLX5, "10.0.0.2")])), 0, 0);
     let names = Vec::from_iter(found.iter().map(Route::names));
     assert_eq!(names, [("card1,port=1", "card0,port=1")]);
     assert!(!found[0].takes_frames());
@@ -96,7 +91,7 @@ async fn frames_over_rdma_are_answered_in_the_version_of_their_request() {
         client.connect(&to_node).unwrap(),
     );
     let refusal = Refusal::UnknownTable { table: "#7".into() };
-    for version in 2..=WIRE_VERSION {
+    for version in mneme_proto::version::WIRE_VERSION_MIN..=WIRE_VERSION {
         let body = vec![Bytes::from_static(b"keys")];
         let call = client.call_in(version, FrameKind::Pull, version.into(), body, soon());
         let refuse = async {
@@ -110,9 +105,4 @@ async fn frames_over_rdma_are_answered_in_the_version_of_their_request() {
             Ok(refusal.clone())
         );
     }
-    // Version 2 has no batches.
-    let answer = client.call_in(2, FrameKind::Batch, 9, Vec::new(), soon());
-    let refusal = codec::decode(&answer.await.unwrap().body.into_contiguous());
-    assert!(matches!(refusal, Ok(Refusal::Version { .. })));
-    assert!(requests.is_empty());
 }

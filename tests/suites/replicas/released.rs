@@ -1,8 +1,5 @@
-//! The clients of earlier releases during a fail-over. `MNEME_RELEASED` lists their binaries,
-//! separated as in `PATH`; without it the test is skipped.
-//!
-//! They know no backups, so their calls may fail during a fail-over. They must still apply a push
-//! at most once, read no old row, and work again afterwards.
+//! The client of the last release during a fail-over. `MNEME_RELEASED` names its binary; without it
+//! the test is skipped. The client must apply a push at most once, and read no old row.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -77,21 +74,4 @@ fn released_clients_count_exactly_once_through_a_fail_over() {
     for binary in std::env::split_paths(&binaries) {
         (0..rounds(1)).for_each(|_| fail_over(&mut fleet, &binary));
     }
-}
-
-/// In release 0.3.0, `table recover` asks every node that is listed as keeping a removed copy.
-#[test]
-#[ignore = "needs released binaries"]
-fn release_0_3_0_recovers_a_table_while_a_node_with_a_removed_copy_is_dead() {
-    let binaries = std::env::var_os("MNEME_RELEASED").unwrap();
-    let binary = std::env::split_paths(&binaries).nth(2).unwrap();
-    let mut fleet = Fleet::start(&[32; 2]);
-    create(&fleet, "t", "--replicas 2");
-    fleet.lose(0);
-    Rows::open(&fleet.client(), "t").assign(&Vec::from_iter(0..64), &[1.0; 64]);
-    fleet.lose(1);
-    std::fs::remove_dir_all(fleet.path("n1")).unwrap();
-    fleet.start_again(1).line("ready");
-    let line = "table recover t --accept-loss";
-    assert!(run(&binary, &fleet.path("client.toml"), line).is_some());
 }

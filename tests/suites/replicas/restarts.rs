@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use super::{create, equal_copies, heal, revive, rounds, three_nodes, under_load, workload};
 
 /// Makes a process of an unoptimized build speak one version more.
-const NEWER: &str = "export MNEME_TEST_CLUSTER_VERSION=6";
+const NEWER: &str = "export MNEME_TEST_CLUSTER_VERSION=7";
 
 fn until_stoppable(fleet: &Fleet, node: usize) {
     let stoppable = ["node", "stoppable", &format!("n{node}")];
@@ -47,13 +47,13 @@ fn all_processes_are_upgraded_one_by_one_under_load() {
         (1..=3).for_each(|id| restart_member(fleet, id, NEWER));
         (0..3).for_each(|node| restart_node(fleet, node, NEWER));
         wait_until(SOON, "all versions", || {
-            version(fleet, "finalizable_version") == 6
+            version(fleet, "finalizable_version") == 7
         });
         restart_node(fleet, 1, "true");
         fleet.refused("cluster finalize", &["node 'n1'", "upgrade it"]);
-        assert_eq!(version(fleet, "cluster_version"), 5);
+        assert_eq!(version(fleet, "cluster_version"), 6);
         restart_node(fleet, 1, NEWER);
-        assert_eq!(fleet.ok("cluster finalize")["cluster_version"], 6);
+        assert_eq!(fleet.ok("cluster finalize")["cluster_version"], 7);
         heal(fleet);
     });
     println!("the slowest push took {slowest:.2?}");

@@ -391,10 +391,9 @@ impl Job {
             let request = PlaceRequest::WritePart { file, bytes };
             self.snapshots.execute(request).map(drop)
         };
-        let manifest = match manifest.encode() {
-            Err(_) if self.snapshots.takes_parts()? => manifest.encode_in_parts(write)?,
-            whole => whole?,
-        };
+        let manifest = manifest
+            .encode()
+            .or_else(|_| manifest.encode_in_parts(write))?;
         let Err(error) = self.snapshots.execute(PlaceRequest::Commit { manifest }) else {
             return Ok(());
         };

@@ -165,14 +165,10 @@ impl Filler<'_> {
                 shards: to.dense_layout().map_or(to.shards, |_| 1),
                 schemas: with_rows.then(|| (source.spec.schema.clone(), to.schema.clone())),
             };
-            let request = PlaceRequest::Survey(asked.clone().into());
-            match self.snapshots.execute_at(shard.shard.0 as usize, request) {
-                Ok(PlaceResponse::Counts(counts)) => Ok(counts),
-                Ok(_) => Err(SnapshotError::unexpected(self.snapshots.place())),
-                Err(error) if matches!(error.refusal(), Some(Refusal::Version { .. })) => {
-                    mneme_snapshot::survey(self.snapshots, asked)
-                }
-                Err(error) => Err(error),
+            let request = PlaceRequest::Survey(asked.into());
+            match self.snapshots.execute_at(shard.shard.0 as usize, request)? {
+                PlaceResponse::Counts(counts) => Ok(counts),
+                _ => Err(SnapshotError::unexpected(self.snapshots.place())),
             }
         };
         let threads = threads_for(self.snapshots.executors());

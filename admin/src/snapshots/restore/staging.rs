@@ -17,7 +17,6 @@ use super::fill::{Filler, Source};
 use super::version::StoredRows;
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::snapshots::parallel::Tally;
-use crate::snapshots::stored::has_parts;
 use crate::snapshots::{Place, SnapshotError, Snapshots};
 
 /// An unfinished snapshot in a repository.
@@ -63,11 +62,6 @@ impl<'a> Staging<'a> {
     ) -> Result<Self, SnapshotError> {
         let id = SnapshotId(rand::random());
         let staging = Self::open(client, repository, id, deadline)?;
-        if !has_parts(client)? {
-            let why = "--through needs cluster version 3: upgrade all servers, and run `mneme \
-                       cluster finalize`";
-            return Err(SnapshotError::Options(why.into()));
-        }
         let name = staging.name();
         staging.snapshots.execute(PlaceRequest::Begin {
             id,

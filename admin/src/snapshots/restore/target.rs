@@ -16,7 +16,6 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{RowSchema, TableKind, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
 use mneme_proto::traffic::Operation;
-use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
@@ -578,10 +577,7 @@ impl<'a> Target<'a> {
     pub(super) fn complete(&self, client: &Client) -> Result<(), SnapshotError> {
         let mut options = Vec::new();
         if self.stored.protected && self.is_first_fill {
-            // An older cluster has only the stricter protection.
-            let from_drop = self.stored.protected_from_drop
-                && client.has_cluster_version(CLUSTER_VERSION_FOURTH)?;
-            let level = if from_drop {
+            let level = if self.stored.protected_from_drop {
                 TableOptions::PROTECT_FROM_DROP
             } else {
                 "true"

@@ -10,8 +10,8 @@ use mneme_proto::schema::TableSpec;
 use serde::Serialize;
 
 use super::Session;
-use crate::files;
 use crate::output::columns;
+use mneme_files as files;
 
 /// Show the rows for a text's tokens.
 #[derive(Debug, Args)]

@@ -7,8 +7,8 @@ use anyhow::{Context, bail};
 use clap::Args;
 use mneme_proto::engram::{EngramGeometry, EngramModel, EngramSpec, VocabularyDigest};
 
-use crate::files;
 use crate::limits::ENGRAM_NUMBERS_BYTES_MAX;
+use mneme_files as files;
 
 /// How token ids become row ids.
 #[derive(Debug, Args)]

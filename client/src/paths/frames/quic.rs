@@ -11,7 +11,6 @@ use mneme_host::clock;
 use mneme_net::tcp::TcpMode;
 use mneme_net::{Background, Expected, Link, NoLink, PeerLink, Role, TcpPath};
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::{wire4, wire6};
 
 use super::io_threads::IoEndpoint;
 use super::message::{Exchanged, Outgoing, classify, response};
@@ -139,17 +138,6 @@ impl QuicNode {
             let links = self.links.iter().zip(&found);
             links.for_each(|(own, found)| own.forget(found));
         }
-    }
-
-    /// Whether the node is known to be of a release with wire 4 or an earlier one.
-    pub(crate) fn is_older(&self) -> bool {
-        (self.links[0].last()).is_some_and(|link| link.version() <= wire4::VERSION)
-    }
-
-    /// Whether the node is known to take [sums](mneme_proto::sums).
-    pub(crate) fn adds_up(&self) -> bool {
-        let links = self.links.iter().filter_map(PeerLink::last);
-        links.map(|link| link.version()).min() > Some(wire6::VERSION)
     }
 
     /// The fault of a request whose deadline has passed after it has `waited` this long.

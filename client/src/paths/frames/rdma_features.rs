@@ -7,7 +7,6 @@ use mneme_net::rdma::{Destination, FramePair, Pair, Read, ReadPair, Reader, Rout
 use mneme_proto::frame::FrameKind;
 use mneme_proto::limits::RDMA_TEST_BYTES;
 use mneme_proto::rdma::{ECHO, Purpose, test_byte};
-use mneme_proto::wire6;
 
 use super::quic::QuicNode;
 use super::rdma_rail::{MakePairs, Rail, in_device, soon};
@@ -46,17 +45,10 @@ const ROWS: Reads = Reads {
 struct Tester<'a> {
     to: &'a Arc<QuicNode>,
     route: &'a Route,
-    /// Whether the node is of a release whose window has zeros, and that sends no frame back.
-    is_old: bool,
 }
 
-pub(super) async fn test_features(
-    to: &Arc<QuicNode>,
-    route: &Route,
-    wire_version: u16,
-) -> Vec<RdmaFeatureTest> {
-    let is_old = wire_version <= wire6::VERSION;
-    let tester = Tester { to, route, is_old };
+pub(super) async fn test_features(to: &Arc<QuicNode>, route: &Route) -> Vec<RdmaFeatureTest> {
+    let tester = Tester { to, route };
     let registered = Reads {
         is_registered: true,
         ..ROWS
@@ -81,7 +73,7 @@ pub(super) async fn test_features(
     add("a READ of many packets", read(large).await);
     let sleeping = tester.read(Adapter::sleeping_pairs, ROWS).await;
     add("completions by interrupt", sleeping);
-    if route.takes_frames() && !is_old {
+    if route.takes_frames() {
         add("an inline frame", tester.echo(16).await);
         let segmented = tester.echo(4 * RDMA_TEST_BYTES).await;
         add("a frame of many segments", segmented);
@@ -146,7 +138,7 @@ impl Tester<'_> {
         let mut wrong = 0;
         let check = |position: u32, head: &[u8], row: &[u8]| {
             let offsets = (position as usize * stride..).take(stride);
-            let expected = offsets.map(|at| if self.is_old { 0 } else { test_byte(at) });
+            let expected = offsets.map(test_byte);
             landed += 1;
             wrong += usize::from(head.iter().chain(row).copied().ne(expected));
         };

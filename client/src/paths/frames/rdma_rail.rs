@@ -114,13 +114,9 @@ async fn connect<P: Pair>(
 
 /// The number of queue pairs that each of `threads` I/O threads opens on a route.
 fn pairs_per_thread(route: &Route, threads: usize) -> usize {
-    let wanted = match route.peer {
-        // A card keeps only `reads_max` READs of one pair under way.
-        Some(_) => RDMA_READS_UNDER_WAY.div_ceil(route.reads_max()),
-        // A node of an earlier release cannot refuse spare pairs, so it is asked for none.
-        None => 1,
-    };
-    wanted
+    // A card keeps only `reads_max` READs of one pair under way.
+    RDMA_READS_UNDER_WAY
+        .div_ceil(route.reads_max())
         .min(RDMA_PAIRS_PER_THREAD_MAX)
         .min(RDMA_SESSION_PAIRS_MAX / threads)
 }
@@ -140,31 +136,19 @@ impl<P: Pair> Rail<P> {
         let per_thread = pairs_per_thread(&route, threads);
         let own = in_device(move || {
             let mut pairs = make(&adapter, &way.device, per_thread)?;
-            if let Some((offer, gid)) = way.peer {
-                pairs
-                    .iter_mut()
-                    .for_each(|pair| pair.aim(gid, offer.is_infiniband));
+            let (offer, gid) = way.peer;
+            for pair in &mut pairs {
+                pair.aim(gid, offer.is_infiniband);
             }
             Ok(pairs)
         });
         let own = own.await?;
         let pairs = own.iter().map(Unconnected::address).collect();
-        let request = match (&route.peer, purpose) {
-            (Some((offer, _)), purpose) => {
-                let port = offer.name.clone();
-                let needed = if is_spare { 0 } else { threads as u16 };
-                RdmaRequest::Open {
-                    port,
-                    pairs,
-                    needed,
-                    purpose,
-                }
-            }
-            (None, Purpose::Reads(table)) => RdmaRequest::Connect {
-                pairs,
-                reads: Some(table),
-            },
-            (None, _) => RdmaRequest::Connect { pairs, reads: None },
+        let request = RdmaRequest::Open {
+            port: route.peer.0.name.clone(),
+            pairs,
+            needed: if is_spare { 0 } else { threads as u16 },
+            purpose,
         };
         let (id, peers, window) = match ask(to, request, soon()).await? {
             RdmaResponse::Connected { session, pairs } => (session, pairs, None),

@@ -16,17 +16,13 @@ use super::rdma_rail::{MakePairs, Rail, RailFault, ask, in_device, no_path, soon
 use crate::error::NodeFault;
 use crate::limits::{RDMA_FAILED_ROUTE_KEPT, RDMA_ROUTE_ROUNDS};
 
-/// The first version of the wire in which a node lists its ports.
-const WIRE_WITH_PORTS: u16 = 3;
-
 /// The ports of both ends that are up.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Ports {
     pub(super) own: Vec<Device>,
     /// The distance of each from the client's GPUs.
     gpu_distances: Vec<u32>,
-    /// `None` for a node of an earlier release, which has one port.
-    pub(super) offers: Option<Vec<PortOffer>>,
+    pub(super) offers: Vec<PortOffer>,
     /// The version of the wire that the node speaks.
     pub(super) wire_version: u16,
 }
@@ -53,16 +49,12 @@ impl Ports {
         let adapter = to.adapter().clone();
         let own = in_device(move || adapter.usable()).await?;
         let wire_version = to.link(to.choose_endpoint(), soon()).await?.version();
-        let offers = if wire_version >= WIRE_WITH_PORTS {
-            match ask(to, RdmaRequest::Ports, soon()).await? {
-                RdmaResponse::Ports(offers) => Some(offers),
-                RdmaResponse::Unavailable { why, .. } => {
-                    return Err(no_path(format!("at the node: {why}")));
-                }
-                _ => return Err(unexpected()),
+        let offers = match ask(to, RdmaRequest::Ports, soon()).await? {
+            RdmaResponse::Ports(offers) => offers,
+            RdmaResponse::Unavailable { why, .. } => {
+                return Err(no_path(format!("at the node: {why}")));
             }
-        } else {
-            None
+            _ => return Err(unexpected()),
         };
         Ok(Self {
             gpu_distances: own.iter().map(Device::gpu_distance).collect(),
@@ -83,7 +75,7 @@ impl Ports {
         let offers = self.offers.clone();
         let cpu = current_cpu();
         let salt = to.adapter().salt;
-        in_device(move || Ok(routes(&own, offers.as_deref(), cpu, salt))).await
+        in_device(move || Ok(routes(&own, &offers, cpu, salt))).await
     }
 
     /// Opens rails on the best routes that work; at least one. Returns none if the purpose is

@@ -8,11 +8,10 @@ use mneme_host::clock;
 use mneme_net::rdma::{Destination, Device, Read, ReadPair, Reader, Route};
 use mneme_proto::limits::RDMA_TEST_BYTES;
 use mneme_proto::rdma::Purpose;
-use mneme_proto::wire6;
 
 use super::quic::QuicNode;
 use super::rdma_features::{RdmaFeatureTest, test_features};
-use super::rdma_rail::{Rail, in_device, no_path, soon, unexpected};
+use super::rdma_rail::{Rail, in_device, soon, unexpected};
 use super::rdma_routes::Ports;
 use crate::error::NodeFault;
 use crate::limits::RDMA_TEST_TIME;
@@ -59,11 +58,6 @@ pub struct RdmaPortTest {
 pub(crate) async fn test_ports(to: &Arc<QuicNode>) -> Result<Vec<RdmaPortTest>, NodeFault> {
     let ports = Ports::of(to).await?;
     let adapter = to.adapter().clone();
-    if ports.offers.is_none() {
-        return Err(no_path(
-            "the node is of release 0.2.0 or older, which has no such test",
-        ));
-    }
     let probe = |route: Route| async move {
         let probed = with_rail(to, &route, async |_| ()).await;
         (route, probed)
@@ -94,15 +88,13 @@ pub(crate) async fn test_ports(to: &Arc<QuicNode>) -> Result<Vec<RdmaPortTest>, 
                 test.link_gbits = route.gbits();
                 test.takes_frames = route.takes_frames();
                 let measured = with_rail(to, route, async |rail| {
-                    if ports.wire_version > wire6::VERSION {
-                        test.traffic_class = rail.qos.traffic_class.or(Some(0));
-                        test.service_level = rail.qos.service_level.or(Some(0));
-                    }
+                    test.traffic_class = rail.qos.traffic_class.or(Some(0));
+                    test.service_level = rail.qos.service_level.or(Some(0));
                     measure(rail, &mut test).await
                 })
                 .await;
                 if let Ok(Ok(())) = measured {
-                    test.features = test_features(to, route, ports.wire_version).await;
+                    test.features = test_features(to, route).await;
                 }
                 measured.map_or_else(
                     |why| Some(reason(&why)),

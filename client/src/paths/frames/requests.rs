@@ -7,7 +7,6 @@ use mneme_host::clock;
 use mneme_net::tcp::{BufferedAnswer, SentCall, TcpConnection};
 use mneme_proto::batch::{self, ItemHeader};
 use mneme_proto::frame::{FrameKind, PulledHeader};
-use mneme_proto::refusal::Refusal;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::coalescer::{Frame, Size};
@@ -266,9 +265,6 @@ impl Answers {
                     || kind == FrameKind::Pull && body.chunk().len() == body.len() =>
             {
                 Self::of(Body::Shared(body.into_contiguous()), requests.items.len())
-            }
-            Exchanged::Refused(Refusal::Version { .. }) if kind == FrameKind::Batch => {
-                Self::All(Reply::Unanswered)
             }
             other => Self::All(Reply::Frame(other)),
         }

@@ -302,9 +302,7 @@ impl Call<'_, '_> {
             && pulls.bytes <= COALESCED_FRAME_BYTES / 2
             && pulls.rows <= COALESCE_KEYS_MAX as u64
             && wait_us > 0
-            && !(is_task && is_joining())
-            // At an older node, one pull of a batch that waits holds up all.
-            && !to.quic.is_older();
+            && !(is_task && is_joining());
         let mut counted = None;
         if may_share {
             let waits_longer = self.driven_by == DrivenBy::Crowd

@@ -24,7 +24,7 @@ use std::sync::atomic::{Ordering, fence};
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 
 pub use gather::{BatchKeys, Gathered, UNSETTLED, gather};
-pub use gather::{BatchKeys as Places, gather_one, lend};
+pub use gather::{gather_one, lend};
 
 use crate::device::{SharedDevice, SharedEntry};
 use crate::layout::header::{HeaderError, LayoutKind, RegionHeader, RegionState};

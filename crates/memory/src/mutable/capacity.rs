@@ -139,10 +139,6 @@ impl MutableWriter {
         Ok(self.index.is_growing())
     }
 
-    pub fn settle(&mut self, steps: u32) -> Result<bool, PoolError> {
-        self.advance_growth(steps)
-    }
-
     /// Returns the next range of up to `most` bytes of rows, state or index that can be collapsed
     /// into huge pages. No range is returned twice. The result does not borrow the writer, so the
     /// caller can collapse it when idle.

@@ -26,7 +26,6 @@ impl MapFetcher {
     /// The error of `ask`, or the catalogue's refusal.
     pub async fn fetch<E: From<Refusal>, F>(
         &self,
-        catalogue: &super::CatalogueLink,
         table: TableId,
         known: Option<(Revision, &[u8])>,
         ask: impl Fn(CatalogueRequest) -> F,
@@ -34,28 +33,24 @@ impl MapFetcher {
     where
         F: Future<Output = Result<CatalogueResponse, E>>,
     {
-        let unexpected = || Refusal::internal("the catalogue has sent no map").into();
+        let unexpected = || E::from(Refusal::internal("the catalogue has sent no map"));
         let send = |tables| async {
             match ask(CatalogueRequest::UpdateMaps(tables)).await? {
                 CatalogueResponse::MapUpdates(updates) if !updates.is_empty() => Ok(updates),
                 _ => Err(unexpected()),
             }
         };
-        if !catalogue.is_older() {
-            let (revision, base) = known.unwrap_or_default();
-            match self.0.run((table, revision), send).await {
-                Ok(MapUpdate::Whole(map)) => return Ok(map.into()),
-                Ok(MapUpdate::Delta(delta)) => {
-                    if let Some(map) = delta.apply(base) {
-                        mneme_host::reached("a map from a delta");
-                        return Ok(map);
-                    }
-                    mneme_host::reached("a delta that does not fit");
+        let (revision, base) = known.unwrap_or_default();
+        match self.0.run((table, revision), send).await? {
+            MapUpdate::Whole(map) => return Ok(map.into()),
+            MapUpdate::Delta(delta) => {
+                if let Some(map) = delta.apply(base) {
+                    mneme_host::reached("a map from a delta");
+                    return Ok(map);
                 }
-                Ok(MapUpdate::Refused(refusal)) => return Err(refusal.into()),
-                Err(_) if catalogue.is_older() => {}
-                Err(error) => return Err(error),
+                mneme_host::reached("a delta that does not fit");
             }
+            MapUpdate::Refused(refusal) => return Err(refusal.into()),
         }
         let table = TableRef::Id(table);
         match ask(CatalogueRequest::GetMap { table }).await? {

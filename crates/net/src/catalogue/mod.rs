@@ -7,7 +7,6 @@ mod maps;
 mod members;
 mod route;
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -84,8 +83,6 @@ struct Inner {
     route: Mutex<Route>,
     /// Wakes the callers that can wait: see [`CatalogueLink::hurry`].
     hurried: Notify,
-    /// Whether the member that was reached last speaks wire 4 or an earlier one.
-    is_older: AtomicBool,
 }
 
 /// An open link to a catalogue member.
@@ -105,7 +102,6 @@ impl CatalogueLink {
             inner: Arc::new(Inner {
                 members: members::Members::new(endpoint),
                 hurried: Notify::new(),
-                is_older: AtomicBool::new(false),
                 route: Mutex::new(Route::new(seeds.clone())),
                 seeds,
                 cluster: OnceLock::new(),
@@ -160,12 +156,6 @@ impl CatalogueLink {
     /// alive.
     pub fn hurry(&self) {
         self.inner.hurried.notify_waiters();
-    }
-
-    /// Whether the member in use lacks the requests of wire 5.
-    #[must_use]
-    pub fn is_older(&self) -> bool {
-        self.inner.is_older.load(Ordering::Relaxed)
     }
 
     /// The seeds, as given.
@@ -418,8 +408,6 @@ impl CatalogueLink {
 
     fn reached(&self, Hello { link, members, .. }: Hello, until: Option<Instant>) {
         lock(&self.inner.route).reached(&members);
-        let is_older = link.version() <= mneme_proto::wire4::VERSION;
-        self.inner.is_older.store(is_older, Ordering::Relaxed);
         *lock(&self.inner.link) = Some(MemberLink { link, until });
         self.hurry();
     }

@@ -327,7 +327,7 @@ impl Endpoint {
             Ok(Err(error)) => return Err(dial_error(addr, &error, verdict.get(), not_after)),
             Err(_) => return Err(handshake_unfinished(connecting, addr).await),
         };
-        let greeting = read_greeting(&connection, identity.principal().role);
+        let greeting = read_greeting(&connection);
         let version = match timeout_at(deadline.into(), greeting).await {
             Ok(Ok(version)) => version,
             Ok(Err(GreetingFault::Lost(ConnectionError::ApplicationClosed(close))))

@@ -124,10 +124,9 @@ impl LocalLink {
             _ => &self.0.places,
         };
         let wire = self.0.wire;
-        let body = match wire.request(kind, body) {
-            Ok(body) => body,
-            Err(refusal) => return Ok((Answer::refused(request, &refusal), Vec::new())),
-        };
+        if let Err(refusal) = wire.check(kind, &body) {
+            return Ok((Answer::refused(request, &refusal), Vec::new()));
+        }
         let parts = request_parts(wire.version, kind, request, body, Some(deadline))?;
         let exchange = self.exchange(places, request, &parts);
         let called = within(deadline, "the answer", exchange).await;
@@ -163,7 +162,7 @@ impl LocalLink {
             files,
         } = ask(&stream, parts).await?;
         let body = body.into();
-        let answer = Answer { header, kind, body }.checked(request, inner.wire)?;
+        let answer = Answer { header, kind, body }.checked(request)?;
         lock(&inner.idle).push(stream);
         Ok((answer, files))
     }
@@ -249,14 +248,9 @@ async fn open(
         NetError::Local { why }
     })?;
     let hello = vec![NodeRequest::LocalHello { ticket }.to_bytes()];
-    let why = |refusal: Refusal| NetError::Local {
-        why: refusal.to_string(),
-    };
-    let hello = wire.request(FrameKind::Control, hello).map_err(why)?;
     let parts = frame_parts(wire.version, FrameKind::Control, 0, hello)?;
     let answer = ask(&stream, &parts).await?;
-    let version = answer.header.version.get();
-    let body = Wire { version, ..wire }.answer_today(answer.kind, answer.body)?;
+    let body = answer.body;
     let why = match answer.kind {
         FrameKind::Control => match NodeResponse::from_bytes(&body) {
             Ok(NodeResponse::LocalSession { session }) => return Ok((stream, session)),

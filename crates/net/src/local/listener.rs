@@ -19,15 +19,13 @@ use tokio::time::timeout;
 use super::file::{NAME_PREFIX, SocketFile};
 use super::stream::{Arriving, Fault, FrameStream, Received};
 use crate::buffers::Buffers;
-use crate::cert::Role;
 use crate::error::NetError;
 use crate::frames::{BadFrame, frame_parts};
 use crate::limits::{
     LOCAL_HELLO_BYTES_MAX, LOCAL_HELLO_TIMEOUT, LOCAL_WRITE_TIMEOUT, REQUEST_READ_TIMEOUT,
 };
 use crate::pieces::{self, ReceivePace, Unpaced};
-use crate::request::{refusal_of, refused_request};
-use crate::versions::Wire;
+use crate::request::refusal_of;
 
 /// A Unix socket that answers processes of this host.
 #[derive(Debug)]
@@ -57,7 +55,7 @@ pub struct LocalRequests {
     /// The id of the request to be answered next.
     id: u64,
     /// The wire version of that request, which its answer must use.
-    wire: Wire,
+    version: u16,
 }
 
 /// A request on a local connection.
@@ -139,7 +137,7 @@ impl LocalArrival {
             stream: FrameStream::new(self.socket, Arc::clone(&buffers.0))?,
             user: self.user,
             id: 0,
-            wire: Wire::of(WIRE_VERSION, Role::Node),
+            version: WIRE_VERSION,
         })
     }
 }
@@ -207,14 +205,8 @@ impl LocalRequests {
                 header, kind, body, ..
             }) => {
                 self.id = header.request.get();
-                self.wire.version = header.version.get();
-                match self.wire.request_today(kind, body) {
-                    Ok(body) => Ok(Some((header, kind, body))),
-                    Err(refusal) => {
-                        let _ = self.refuse(&refusal).await;
-                        Err(refused_request(&refusal).into())
-                    }
-                }
+                self.version = header.version.get();
+                Ok(Some((header, kind, body)))
             }
             Err(Fault::Frame(BadFrame { request, error })) => {
                 self.id = request;
@@ -237,8 +229,7 @@ impl LocalRequests {
         body: Vec<Bytes>,
         files: &[OwnedFd],
     ) -> Result<(), NetError> {
-        let (kind, body) = self.wire.answer(kind, body);
-        let parts = frame_parts(self.wire.version, kind, self.id, body)?;
+        let parts = frame_parts(self.version, kind, self.id, body)?;
         sent_in_time(self.stream.send(&parts, files)).await
     }
 
@@ -255,8 +246,7 @@ impl LocalRequests {
         piece_bytes: usize,
         pace: impl AsyncFn(usize),
     ) -> Result<(), NetError> {
-        let (kind, body) = self.wire.answer(kind, body);
-        let parts = frame_parts(self.wire.version, kind, self.id, body)?;
+        let parts = frame_parts(self.version, kind, self.id, body)?;
         let sending = async {
             for piece in pieces::split(parts, piece_bytes) {
                 pace(piece.iter().map(Bytes::len).sum()).await;

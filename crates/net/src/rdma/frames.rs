@@ -343,7 +343,7 @@ impl End {
                     time_left: frame.header.time_left(),
                     body: frame.body.into(),
                     request,
-                    wire: wire_of(frame.header.version.get()),
+                    version: frame.header.version.get(),
                     port: port.clone(),
                     id: self.queue.id,
                 });
@@ -393,10 +393,9 @@ impl FramePair {
         body: Vec<Bytes>,
         deadline: Instant,
     ) -> Result<Answer, RdmaError> {
-        let body = match wire_of(version).request(kind, body) {
-            Ok(body) => body,
-            Err(refusal) => return Ok(Answer::refused(request, &refusal)),
-        };
+        if let Err(refusal) = Wire::of(version, crate::cert::Role::Node).check(kind, &body) {
+            return Ok(Answer::refused(request, &refusal));
+        }
         let parts = framed(version, kind, request, body, Some(deadline))?;
         let calling = async {
             let place = self.calls.clone().acquire_owned().await.ok()?;
@@ -410,18 +409,11 @@ impl FramePair {
             answered.await.ok()
         };
         match timeout_at(deadline.into(), calling).await {
-            Ok(Some(Frame { header, kind, body })) => {
-                let body = wire_of(header.version.get()).answer_today(kind, body.into());
-                let body = body.map_err(|error| {
-                    self.health.set_broken(&error.to_string());
-                    self.health.error()
-                })?;
-                Ok(Answer {
-                    header,
-                    kind,
-                    body: body.into(),
-                })
-            }
+            Ok(Some(Frame { header, kind, body })) => Ok(Answer {
+                header,
+                kind,
+                body: Bytes::from(body).into(),
+            }),
             Ok(None) => Err(self.health.error()),
             Err(_) => {
                 self.timed_out();
@@ -475,7 +467,7 @@ pub struct IncomingFrame {
     pub time_left: Option<Duration>,
     request: u64,
     /// The version of the request, and so of its answer.
-    wire: Wire,
+    version: u16,
     port: Arc<Port>,
     id: u64,
 }
@@ -490,10 +482,7 @@ impl IncomingFrame {
 
     /// Sends the answer. Does nothing if the pair has been closed.
     pub fn answer(self, kind: FrameKind, body: Vec<Bytes>) {
-        let framed = |kind, body| {
-            let (kind, body) = self.wire.answer(kind, body);
-            framed(self.wire.version, kind, self.request, body, None)
-        };
+        let framed = |kind, body| framed(self.version, kind, self.request, body, None);
         let parts = framed(kind, body).or_else(|error| {
             let refusal = Refusal::internal(error.to_string()).to_bytes();
             framed(FrameKind::Refused, vec![refusal])
@@ -506,10 +495,6 @@ impl IncomingFrame {
             }
         });
     }
-}
-
-fn wire_of(version: u16) -> Wire {
-    Wire::of(version, crate::cert::Role::Node)
 }
 
 fn framed(

@@ -51,7 +51,7 @@ pub use nic::DeviceLimits;
 pub use open::{Rdma, survey};
 pub use pair::{Health, Pair, ReadTarget, ReadTargets, Unconnected};
 pub use reader::{Destination, Read, ReadPair, Reader};
-pub use routes::{Route, current_cpu, next_routes, port_toward, routes};
+pub use routes::{Route, current_cpu, next_routes, routes};
 pub use survey::{Gid, GidKind, PortFacts};
 #[cfg(feature = "ibverbs")]
 pub use verbs::loopback::send_to_itself;

@@ -90,18 +90,6 @@ impl Rdma {
             verbs::allow_fork();
         }
     }
-
-    /// Opens the device for a client, and prepares libibverbs for a `fork` of the process.
-    ///
-    /// # Errors
-    /// As [`Rdma::open`], and also if the port is down. Another port may come up first, and should
-    /// then be chosen instead.
-    pub fn open_for_client(&self) -> Result<Device, RdmaError> {
-        self.allow_fork();
-        let device = self.open()?;
-        device.check_port()?;
-        Ok(device)
-    }
 }
 
 impl FromStr for Rdma {

@@ -6,7 +6,7 @@ use std::hash::BuildHasher;
 use std::net::Ipv6Addr;
 
 use mneme_proto::mix64::mix64;
-use mneme_proto::rdma::{PairAddress, PortOffer};
+use mneme_proto::rdma::PortOffer;
 use rustc_hash::FxBuildHasher;
 
 use super::device::{Device, UNREACHABLE};
@@ -20,42 +20,40 @@ pub struct Route {
     pub device: Device,
     /// The local port's description when the route was made.
     pub port: PortFacts,
-    /// The node's port, and its GID that fits best. `None` if the node does not list its ports.
-    pub peer: Option<(PortOffer, Ipv6Addr)>,
+    /// The node's port, and its GID that fits best.
+    pub peer: (PortOffer, Ipv6Addr),
     gid: Gid,
     gpu_distance: u32,
 }
 
 impl Route {
-    fn offer(&self) -> Option<&PortOffer> {
-        self.peer.as_ref().map(|(offer, _)| offer)
+    const fn offer(&self) -> &PortOffer {
+        &self.peer.0
     }
 
     /// The names of both ports.
     #[must_use]
     pub fn names(&self) -> (&str, &str) {
-        let theirs = self.offer().map_or("", |offer| &offer.name);
-        (self.device.name(), theirs)
+        (self.device.name(), &self.offer().name)
     }
 
     /// The speed of the slower port in Gbit/s.
     #[must_use]
     pub fn gbits(&self) -> u32 {
-        let theirs = self.offer().map(|offer| offer.gbits);
-        self.port.gbits.min(theirs.unwrap_or(u32::MAX))
+        self.port.gbits.min(self.offer().gbits)
     }
 
     /// The READs that one pair can have under way.
     #[must_use]
     pub fn reads_max(&self) -> usize {
-        let theirs = self.offer().map_or(u8::MAX, |offer| offer.reads_max);
+        let theirs = self.offer().reads_max;
         self.port.limits.reads_max.min(theirs).max(1).into()
     }
 
     /// Whether both devices can receive frames.
     #[must_use]
     pub fn takes_frames(&self) -> bool {
-        self.port.limits.takes_frames() && self.offer().is_none_or(|offer| offer.takes_frames)
+        self.port.limits.takes_frames() && self.offer().takes_frames
     }
 
     /// Whether this route ranks at least as high as `other`.
@@ -66,10 +64,7 @@ impl Route {
 
     /// The route's rank (lower is better). Routes of equal rank are used in parallel.
     fn grade(&self) -> impl Ord + use<> {
-        let is_routed = self
-            .peer
-            .as_ref()
-            .is_some_and(|(_, gid)| !self.gid.is_in_subnet_of(*gid));
+        let is_routed = !self.gid.is_in_subnet_of(self.peer.1);
         let refuses_gpu = self.gpu_distance == UNREACHABLE;
         (
             refuses_gpu,
@@ -89,10 +84,9 @@ pub fn current_cpu() -> u32 {
 
 /// The routes from `devices` to the ports in `offers`, the best first. Among equally good ones,
 /// devices near a registered GPU come first, and then those near `cpu`. `salt` decides the rest, so
-/// that clients spread over all ports. Without `offers` each device has one route, to the port that
-/// the node will choose.
+/// that clients spread over all ports.
 #[must_use]
-pub fn routes(devices: &[Device], offers: Option<&[PortOffer]>, cpu: u32, salt: u64) -> Vec<Route> {
+pub fn routes(devices: &[Device], offers: &[PortOffer], cpu: u32, salt: u64) -> Vec<Route> {
     let mut routes = Vec::new();
     for device in devices {
         let Ok(port) = device.port() else { continue };
@@ -108,19 +102,14 @@ pub fn routes(devices: &[Device], offers: Option<&[PortOffer]>, cpu: u32, salt: 
             let fitting = offer.gids.iter().filter_map(|peer| {
                 let peer = Ipv6Addr::from(*peer);
                 let gid = choice.gid_toward(&port, peer, offer.is_infiniband)?;
-                Some(route(gid, Some((offer.clone(), peer))))
+                Some(route(gid, (offer.clone(), peer)))
             });
             fitting.min_by_key(Route::grade)
         };
-        match offers {
-            Some(offers) => routes.extend(offers.iter().filter_map(toward)),
-            None => routes.extend(choice.gid_of(&port).map(|gid| route(gid, None))),
-        }
+        routes.extend(offers.iter().filter_map(toward));
     }
-    let are_alike = offers.is_some_and(|offers| {
-        let is_here = |offer: &&PortOffer| devices.iter().any(|device| device.name() == offer.name);
-        2 * offers.iter().filter(is_here).count() > offers.len().max(devices.len())
-    });
+    let is_here = |offer: &&PortOffer| devices.iter().any(|device| device.name() == offer.name);
+    let are_alike = 2 * offers.iter().filter(is_here).count() > offers.len().max(devices.len());
     let drawn = |name: &str| mix64(FxBuildHasher.hash_one(name) ^ salt);
     routes.sort_by_cached_key(|route| {
         let (own, theirs) = route.names();
@@ -138,23 +127,6 @@ pub fn routes(devices: &[Device], offers: Option<&[PortOffer]>, cpu: u32, salt: 
     routes
 }
 
-/// The local device that most likely reaches `peer`, for a peer that has not chosen one.
-#[must_use]
-pub fn port_toward<'a>(devices: &'a [Device], peer: &PairAddress) -> Option<&'a Device> {
-    let offer = PortOffer {
-        name: String::new(),
-        is_infiniband: peer.is_infiniband(),
-        gids: vec![peer.gid],
-        gbits: u32::MAX,
-        reads_max: peer.reads_max,
-        takes_frames: true,
-    };
-    let position = |route: &Route| devices.iter().position(|device| *device == route.device);
-    let routes = routes(devices, Some(&[offer]), u32::MAX, 0);
-    let (_, best) = routes.iter().map(|r| (r.grade(), position(r))).min()?;
-    devices.get(best?)
-}
-
 /// Removes and returns the routes to try next in parallel: the first, and others of equal rank that
 /// `may_join` accepts. No two share a device. They are as near to a registered GPU as they can be,
 /// and otherwise spread over NUMA nodes and remote ports.
@@ -163,8 +135,7 @@ pub fn next_routes(routes: &mut Vec<Route>, may_join: impl Fn(&Route) -> bool) -
     while (1..RDMA_RAILS_MAX).contains(&taken.len()) {
         let any = |is_like: &dyn Fn(&Route) -> bool| taken.iter().any(is_like);
         let joiners = routes.iter().enumerate().filter(|(_, route)| {
-            route.peer.is_some()
-                && route.grade() == taken[0].grade()
+            route.grade() == taken[0].grade()
                 && !any(&|other| other.device == route.device)
                 && may_join(route)
         });

@@ -38,8 +38,6 @@ impl Party {
     }
 }
 
-pub use self::FairSemaphore as Places;
-
 /// A semaphore whose permits are shared fairly among parties. Clones share the permits.
 #[derive(Debug, Clone)]
 pub struct FairSemaphore(Arc<Mutex<Inner>>);
@@ -58,8 +56,6 @@ struct Waiting {
     parties: Vec<Party>,
     turn: oneshot::Sender<FairPermit>,
 }
-
-pub use self::FairPermit as Place;
 
 /// A permit. Dropping it releases it.
 #[derive(Debug)]
@@ -92,11 +88,6 @@ impl FairSemaphore {
     #[must_use]
     pub fn has_capacity(&self, parties: &[Party]) -> bool {
         lock(&self.0).shares.has_capacity(parties)
-    }
-
-    #[must_use]
-    pub fn has_room(&self, parties: &[Party]) -> bool {
-        self.has_capacity(parties)
     }
 
     /// Waits for a permit. A released permit goes to the first waiter that is below its share.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mneme_proto::frame::FrameKind;
-use mneme_proto::wire3;
+use mneme_proto::version::WIRE_VERSION_MIN;
 
 use super::arriving::{Arriving, Received};
 use super::records::{CONTENT_BYTES_MAX, HEADER_BYTES, OVERHEAD_BYTES, Records};
@@ -33,7 +33,7 @@ pub fn fuzz_records(data: &[u8]) {
 
     let body_bytes = number() * 4 % (3 * LOCAL_BUFFER_BYTES_MIN);
     let body = Bytes::from_iter((0..body_bytes).map(|at| (at % 251) as u8));
-    let parts = frame_parts(wire3::VERSION, FrameKind::Pulled, 7, vec![body.clone()]);
+    let parts = frame_parts(WIRE_VERSION_MIN, FrameKind::Pulled, 7, vec![body.clone()]);
     let mut sent = seal(&parts.expect("a small frame").concat(), &mut number);
     let (_, kind, arrived) = receive(&sent, true, &mut number).expect("the frame arrives");
     assert!(kind == FrameKind::Pulled && arrived == body);

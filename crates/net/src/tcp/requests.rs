@@ -13,7 +13,7 @@ use bytes::Bytes;
 use mneme_host::clock;
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::wire3;
+use mneme_proto::version::WIRE_VERSION_MIN;
 use tokio::task::unconstrained;
 use tokio::time::{Sleep, sleep};
 
@@ -22,7 +22,7 @@ use super::records::{CONTENT_BYTES_MAX, RECORD_BYTES_MAX, Records};
 use super::socket::{TcpStream, Unregistered};
 use super::stream::{Fault, FrameStream, IN_PLACE_BODY_AT};
 use crate::buffers::Buffers;
-use crate::cert::{Certificate, Role};
+use crate::cert::Certificate;
 use crate::error::NetError;
 use crate::frames::{BadFrame, frame_parts};
 use crate::guard::Guard;
@@ -30,8 +30,7 @@ use crate::limits::{
     REQUEST_READ_TIMEOUT, TCP_IDLE_TIMEOUT, TCP_RECORDS_PER_SEND, TCP_WRITE_TIMEOUT,
 };
 use crate::pieces::{ReceivePace, Unpaced};
-use crate::request::{refusal_of, refused_request};
-use crate::versions::Wire;
+use crate::request::refusal_of;
 
 /// An authenticated connection that is not yet registered with a runtime.
 #[derive(Debug)]
@@ -54,7 +53,7 @@ pub struct TcpRequests {
     /// The id of the request to be answered next.
     id: u64,
     /// The wire version of that request, which its answer must use.
-    wire: Wire,
+    version: u16,
     time_left: Option<Duration>,
     timer: Timer,
     /// A request that [`TcpRequests::answer_small`] has begun to read, and has declined.
@@ -191,7 +190,7 @@ impl TcpArrival {
             time_left: None,
             begun: None,
             // The greeting has the oldest version that uses TCP, which every dialer reads.
-            wire: Wire::of(wire3::VERSION, Role::Node),
+            version: WIRE_VERSION_MIN,
             timer: Timer {
                 sleep: Box::pin(sleep(TCP_IDLE_TIMEOUT)),
                 wakes: None,
@@ -297,8 +296,8 @@ impl TcpRequests {
         let Some((asked, kind @ (FrameKind::Pull | FrameKind::Batch), body)) = whole else {
             return Ok(SmallOutcome::Declined);
         };
-        self.wire.version = asked.version.get();
-        if !self.wire.is_today(kind) || !self.peer.is_valid() {
+        self.version = asked.version.get();
+        if !self.peer.is_valid() {
             return Ok(SmallOutcome::Declined);
         }
         let request = SmallRequest {
@@ -372,11 +371,8 @@ impl TcpRequests {
             Ok((header, kind, body)) => {
                 self.id = header.request.get();
                 self.time_left = header.time_left();
-                self.wire.version = header.version.get();
-                match self.wire.request_today(kind, body) {
-                    Ok(body) => return Ok(Some((kind, body))),
-                    Err(refusal) => (refusal.clone(), refused_request(&refusal)),
-                }
+                self.version = header.version.get();
+                return Ok(Some((kind, body)));
             }
             // The network may have corrupted the request, and without TLS any header field too. A
             // refusal would be final, so none is sent, and the dialer repeats the request.
@@ -400,8 +396,7 @@ impl TcpRequests {
     /// After [`NetError::TooLarge`] the request can still be refused. After [`NetError::Deadline`]
     /// (the peer does not read) or [`NetError::Closed`] the connection is unusable.
     pub async fn answer(&mut self, kind: FrameKind, body: Vec<Bytes>) -> Result<(), NetError> {
-        let (kind, body) = self.wire.answer(kind, body);
-        let parts = frame_parts(self.wire.version, kind, self.id, body)?;
+        let parts = frame_parts(self.version, kind, self.id, body)?;
         let sending = self.stream.send(&parts);
         let sent = self.timer.within(TCP_WRITE_TIMEOUT, sending).await;
         self.check_sent(sent)
@@ -418,8 +413,7 @@ impl TcpRequests {
         body: Vec<Bytes>,
         pace: impl AsyncFn(usize),
     ) -> Result<(), NetError> {
-        let (kind, body) = self.wire.answer(kind, body);
-        let parts = frame_parts(self.wire.version, kind, self.id, body)?;
+        let parts = frame_parts(self.version, kind, self.id, body)?;
         let sending = self.stream.send_in_pieces(parts, pace);
         let sent = self.timer.within(TCP_WRITE_TIMEOUT, sending).await;
         self.check_sent(sent)
@@ -454,7 +448,7 @@ impl TcpRequests {
 /// Sends a refusal in place of the greeting. The connection is closed next, so errors are ignored.
 pub(super) async fn refuse_stranger(stream: &mut FrameStream, refusal: &Refusal) {
     let body = vec![refusal.to_bytes()];
-    if let Ok(parts) = frame_parts(wire3::VERSION, FrameKind::Refused, 0, body) {
+    if let Ok(parts) = frame_parts(WIRE_VERSION_MIN, FrameKind::Refused, 0, body) {
         let _ = stream.send(&parts).await;
     }
 }

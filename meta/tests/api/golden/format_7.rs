@@ -13,7 +13,7 @@ use mneme_proto::table_options::RowSeed;
 use super::format_5::create;
 use super::*;
 
-fn edit(edit: BundleEdit) -> Command {
+pub(super) fn edit(edit: BundleEdit) -> Command {
     let name = BundleName::parse("ranker", "default").unwrap();
     let is_new = matches!(edit, BundleEdit::Begin { number, .. } if number == Some(1));
     let at_stake = (!is_new).then(Vec::new);
@@ -32,20 +32,20 @@ fn begin(number: u64) -> Command {
 
 /// A cluster, and those of its commands that have a form of format 7.
 #[derive(Default)]
-struct Recording {
-    cluster: Cluster,
-    commands: Vec<Command>,
+pub(super) struct Recording {
+    pub(super) cluster: Cluster,
+    pub(super) commands: Vec<Command>,
 }
 
 impl Recording {
-    fn apply(&mut self, command: Command) {
+    pub(super) fn apply(&mut self, command: Command) {
         let outcome = self.cluster.state.apply(command.clone());
         assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
         self.commands.push(command);
     }
 
     /// Version 1 is discarded, 2 is live and has a merged table, and 3 is open.
-    fn make_bundle(&mut self) -> Switch {
+    pub(super) fn make_bundle(&mut self) -> Switch {
         let mut nodes = self.cluster.register_all(["n1"]);
         self.apply(begin(1));
         self.apply(edit(BundleEdit::Discard { number: 1 }));

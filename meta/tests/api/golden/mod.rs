@@ -6,6 +6,7 @@ mod format_4;
 mod format_5;
 mod format_6;
 mod format_7;
+mod format_8;
 
 use mneme_meta::log_store::format;
 use mneme_meta::raft::{DiskId, MemberNode, TypeConfig};

@@ -191,20 +191,6 @@ impl FloatFormat {
     }
 }
 
-/// All values of an 8-bit float as f32.
-const fn table(layout: FloatFormat) -> [f32; 256] {
-    let mut values = [0.0; 256];
-    let mut bits = 0;
-    while bits < 256 {
-        values[bits] = f32::from_bits(layout.widen(bits as u32));
-        bits += 1;
-    }
-    values
-}
-
-static E4M3: [f32; 256] = table(F8E4M3);
-static E5M2: [f32; 256] = table(F8E5M2);
-
 /// The nearest f16, as its bits.
 #[must_use]
 pub const fn f16_of(value: f32) -> u16 {
@@ -249,18 +235,6 @@ pub const fn of_f16(bits: u16) -> f32 {
 #[inline(always)]
 pub const fn of_bf16(bits: u16) -> f32 {
     f32::from_bits((bits as u32) << 16)
-}
-
-/// The value of an f8e4m3.
-#[must_use]
-pub fn of_f8e4m3(bits: u8) -> f32 {
-    E4M3[bits as usize]
-}
-
-/// The value of an f8e5m2.
-#[must_use]
-pub fn of_f8e5m2(bits: u8) -> f32 {
-    E5M2[bits as usize]
 }
 
 /// Converts little-endian values of `dtype` to f32, exactly.

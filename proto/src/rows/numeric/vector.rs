@@ -90,6 +90,7 @@ impl FloatFormat {
     }
 }
 
+/// Converts values of `dtype` to f32.
 #[inline(always)]
 pub fn widen(dtype: Dtype, from: &[u8], to: &mut [f32]) {
     match dtype {
@@ -103,6 +104,7 @@ pub fn widen(dtype: Dtype, from: &[u8], to: &mut [f32]) {
     }
 }
 
+/// Converts f32 to `dtype`, rounding to the nearest value.
 #[inline(always)]
 pub fn narrow(dtype: Dtype, from: &[f32], to: &mut [u8]) {
     match dtype {
@@ -116,6 +118,7 @@ pub fn narrow(dtype: Dtype, from: &[f32], to: &mut [u8]) {
     }
 }
 
+/// Converts f32 to `dtype`, rounding stochastically. `first` is the first value's index in `noise`.
 #[inline(always)]
 pub fn narrow_stochastic(dtype: Dtype, from: &[f32], to: &mut [u8], noise: Noise, first: usize) {
     match dtype {
@@ -127,6 +130,7 @@ pub fn narrow_stochastic(dtype: Dtype, from: &[f32], to: &mut [u8], noise: Noise
     }
 }
 
+/// Whether no value of `dtype` in `bytes` is infinite or NaN.
 #[inline(always)]
 pub fn all_finite(dtype: Dtype, bytes: &[u8]) -> bool {
     match dtype {

@@ -1,30 +1,26 @@
 //! Tests the current encodings, and feeds the decoders invalid bytes.
 //!
 //! `proto/golden` pins a released version of the wire byte by byte: a difference is a change of the
-//! wire. `src/released/mod.rs` says what such a change needs.
+//! wire. `CONTRIBUTING.md` says what such a change needs.
 
-mod version_5;
-mod version_6;
+mod bundles;
+mod erasures;
+mod nested;
 
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-use mneme_proto::cache::CacheRequest;
 use mneme_proto::codec;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse};
+use mneme_proto::first_version::{self, Server};
 use mneme_proto::frame::{
     FRAME_HEADER_BYTES, FrameHeader, FrameKind, LoadView, PullView, PulledView, PushView,
     PushedView,
 };
 use mneme_proto::map::TableMap;
-use mneme_proto::quantization::Quantization;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, RowSchema};
-use mneme_proto::tenant::TenantRequest;
-use mneme_proto::translation::Server;
-use mneme_proto::version::WIRE_VERSION;
-use mneme_proto::{first_version, wire3};
+use mneme_proto::version::{WIRE_VERSION, WIRE_VERSION_MIN};
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
 
@@ -38,13 +34,13 @@ fn golden_path(name: &str, version: u16) -> PathBuf {
 }
 
 /// The newest version of the wire that a release speaks. A later one has no golden files yet.
-const WIRE_VERSION_RELEASED: u16 = 6;
+const WIRE_VERSION_RELEASED: u16 = 7;
 
-/// The released versions whose messages have the same bytes as today's.
-const UNTRANSLATED: RangeInclusive<u16> = wire3::VERSION..=WIRE_VERSION_RELEASED;
+/// The released versions that peers may speak.
+const RELEASED: RangeInclusive<u16> = WIRE_VERSION_MIN..=WIRE_VERSION_RELEASED;
 
 fn check_golden(name: &str, bytes: &[u8]) {
-    UNTRANSLATED.for_each(|version| check_version(name, version, bytes));
+    RELEASED.for_each(|version| check_version(name, version, bytes));
 }
 
 /// Compares `bytes` with the golden file, after which a later version may have more messages.
@@ -59,7 +55,7 @@ fn check_version(name: &str, version: u16, bytes: &[u8]) {
     assert!(
         golden == bytes || WIRE_VERSION > version && bytes.starts_with(&golden),
         "{name}: {} B are golden, {} B are encoded now, first difference at {first:?}: see \
-         src/released.rs",
+         CONTRIBUTING.md",
         golden.len(),
         bytes.len(),
     );
@@ -121,7 +117,7 @@ fn a_released_server_is_sent_only_what_it_knows() {
         (Server::Catalogue, "catalogue_request", catalogue),
         (Server::Node, "node_request", node),
     ] {
-        for version in UNTRANSLATED {
+        for version in RELEASED {
             let is_sent = |request: &&bytes::Bytes| {
                 let body = [(*request).clone()];
                 first_version::check_request(version, server, FrameKind::Control, &body).is_ok()
@@ -135,91 +131,6 @@ fn a_released_server_is_sent_only_what_it_knows() {
     }
 }
 
-/// The samples have one request about tenants, which version 3 knows.
-#[test]
-fn version_3_is_not_asked_about_memory() {
-    let request = CatalogueRequest::Tenant(TenantRequest::CheckMemory {
-        tenant: "red".into(),
-        table: "t".into(),
-        tier: Default::default(),
-        needs: Vec::new(),
-    });
-    let body = [request.to_bytes()];
-    assert!(wire3::check_request(Server::Catalogue, FrameKind::Control, &body).is_err());
-}
-
-#[test]
-fn version_3_is_not_asked_to_fetch_or_touch_values() {
-    let is_sent = |request| {
-        let table = 1.into();
-        let body = [NodeRequest::Cache { table, request }.to_bytes()];
-        wire3::check_request(Server::Node, FrameKind::Control, &body).is_ok()
-    };
-    assert!(is_sent(CacheRequest::Locate(Vec::new())));
-    assert!(!is_sent(CacheRequest::Fetch(Vec::new())));
-    assert!(!is_sent(CacheRequest::Touch(Vec::new())));
-}
-
-#[test]
-fn version_3_is_not_asked_for_its_clients() {
-    let body = [NodeRequest::Traffic(mneme_proto::traffic::TrafficRequest::Clients).to_bytes()];
-    assert!(wire3::check_request(Server::Node, FrameKind::Control, &body).is_err());
-}
-
-#[test]
-fn version_4_is_sent_no_load_frame_of_several_shards() {
-    use mneme_proto::frame::LoadHeader;
-    for keyed in [1, LoadHeader::SEVERAL] {
-        let mut load = vec![0; size_of::<LoadHeader>()];
-        load[std::mem::offset_of!(LoadHeader, keyed)] = keyed;
-        let sent = mneme_proto::first_version::check_request(
-            4,
-            Server::Node,
-            FrameKind::Load,
-            &[load.into()],
-        );
-        assert_eq!(sent.is_ok(), keyed == 1);
-    }
-}
-
-/// A version 3 node would reject `PUSH_BY_KEY`, and a version 3 catalogue would drop `padded`.
-#[test]
-fn version_3_is_sent_no_delete_by_key_and_no_padded_table() {
-    let is_sent =
-        |server, kind, body: &[bytes::Bytes]| wire3::check_request(server, kind, body).is_ok();
-    for flags in [0, mneme_proto::frame::PUSH_BY_KEY] {
-        let mut push = vec![0; size_of::<mneme_proto::frame::PushHeader>()];
-        push[std::mem::offset_of!(mneme_proto::frame::PushHeader, flags)] = flags;
-        let push = vec![push.into()];
-        assert_eq!(is_sent(Server::Node, FrameKind::Push, &push), flags == 0);
-        let batch = mneme_proto::batch::encode(vec![Some((FrameKind::Push, push))]);
-        assert_eq!(is_sent(Server::Node, FrameKind::Batch, &batch), flags == 0);
-    }
-    let mut create = samples::create_tables().remove(0);
-    if let CatalogueRequest::CreateTable { options, .. } = &mut create {
-        options.padded = true;
-    }
-    assert!(!is_sent(
-        Server::Catalogue,
-        FrameKind::Control,
-        &[create.to_bytes()]
-    ));
-}
-
-#[test]
-fn version_3_is_sent_no_quantized_table() {
-    let mut create = samples::create_tables().remove(0);
-    let is_sent = |create: &CatalogueRequest| {
-        wire3::check_request(Server::Catalogue, FrameKind::Control, &[create.to_bytes()]).is_ok()
-    };
-    assert!(is_sent(&create));
-    if let CatalogueRequest::CreateTable { spec, .. } = &mut create {
-        let values = RowSchema::single(Dtype::F32, 2);
-        spec.schema = Quantization::Int8.schema(&values).unwrap();
-    }
-    assert!(!is_sent(&create));
-}
-
 #[test]
 fn create_table() {
     let archives = samples::create_tables()
@@ -228,9 +139,9 @@ fn create_table() {
     check_golden("create_table", &listed(archives));
 }
 
-/// Version 4 has four options of a table in bytes that were padding. Each sample sets one more.
+/// Four options of a table lie in bytes that were padding. Each sample sets one more.
 #[test]
-fn options_of_version_4() {
+fn options_in_padding() {
     let archives = (0..4).map(|last| {
         let mut options = samples::map().options;
         options.padded = true;
@@ -239,7 +150,7 @@ fn options_of_version_4() {
         options.previous_on_disk = last >= 3;
         codec::encode(&options).to_vec()
     });
-    check_version("table_options", 4, &listed(archives));
+    check_golden("table_options", &listed(archives));
 }
 
 /// Splits a frame into its kind and its body.
@@ -297,8 +208,7 @@ fn frames() {
     assert_eq!((view.keys.len(), view.rows.len()), (3, 36));
 
     let check_golden = |name, frames: &[u8]| {
-        UNTRANSLATED
-            .for_each(|version| check_version(name, version, &as_released(frames, version)));
+        RELEASED.for_each(|version| check_version(name, version, &as_released(frames, version)));
     };
     check_golden("frame_pull", &pull);
     check_golden("frame_pulled", &pulled);

@@ -33,6 +33,7 @@ const ALIGNMENT: usize = 4096;
 #[derive(Debug, Default)]
 pub struct CacheDir {
     path: OnceLock<PathBuf>,
+    /// The counters of values on disk.
     pub metrics: CacheMetrics,
     /// Started by the first cache that needs them.
     threads: OnceLock<Option<NiceThreads>>,
@@ -90,11 +91,13 @@ impl CacheDir {
         disk::free_bytes(path).map(drop)
     }
 
+    /// Begins to use the folder at `path`.
     pub fn open(&self, path: PathBuf) {
         self.path.get_or_init(|| path);
         self.measure();
     }
 
+    /// Whether a folder is in use.
     pub fn is_open(&self) -> bool {
         self.path.get().is_some()
     }

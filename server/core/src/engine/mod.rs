@@ -42,7 +42,7 @@ use zerocopy::FromBytes;
 use crate::clock::{Lease, Moment, now_ms};
 use crate::disk_health::DiskHealth;
 use crate::gate::RequestScheduler;
-use crate::limits::{Budget, DISK_RESERVE_BYTES, OPENING_WAIT, ROOM_TRIES};
+use crate::limits::{Budget, OPENING_WAIT, ROOM_TRIES};
 use crate::log::Log;
 use crate::metrics::Metrics;
 use crate::shard::session::{Outcome, Settled};
@@ -98,6 +98,7 @@ pub(crate) enum Sent {
 pub struct Engine {
     /// The tables.
     pub tables: Tables,
+    /// The tables as they were before recent moves.
     pub given_away: Arc<GivenAway>,
     /// The memory budget for replies in flight to the tenant `default`.
     pub replies: Arc<Replies>,
@@ -113,15 +114,19 @@ pub struct Engine {
     pub pieces: backups::Pieces,
     /// The snapshots that are being taken.
     pub lanes: Lanes,
+    /// The quotas and schedulers of the tenants.
     pub tenants: tenants::Tenants,
     /// Counts of pulls and pushes by table, path and shard.
     pub traffic: crate::traffic::Traffic,
+    /// The reads of rows that lie on disk.
     pub disk_reads: disk_reads::DiskReads,
+    /// The folder in which caches keep values on disk.
     pub cache_dir: Arc<crate::caches::files::CacheDir>,
     /// Notified when a table nears its row limit and should evict in the background.
     pub(crate) eviction_due: Notify,
     /// What the node has found out about its disk.
     pub disk_health: watch::Sender<DiskHealth>,
+    /// The memory that the node may use beside its pools.
     pub budget: Budget,
     bulk_pace: Mutex<bulk::BulkPace>,
     /// The memory of all push sessions, and the last period in which old ones were expired.
@@ -136,6 +141,7 @@ impl Engine {
         Self::within(Budget::default(), lease, log)
     }
 
+    /// An engine without tables that keeps within `budget`.
     pub fn within(budget: Budget, lease: Lease, log: Arc<Log>) -> Self {
         log.set_backlog_max(budget.log_backlog());
         Self {
@@ -536,28 +542,6 @@ impl Engine {
         let sessions = shards.iter().map(open).collect();
         commit.finish().await?;
         sessions
-    }
-
-    /// Voids a sequence for a client of release 0.2.0 or earlier, which names no epoch (I-2).
-    ///
-    /// # Errors
-    /// As [`Engine::resolve_sequence`].
-    pub async fn void_sequence(
-        &self,
-        table: &Table,
-        shard: ShardIndex,
-        session: SessionId,
-        sequence: u64,
-    ) -> Result<(), Refusal> {
-        // A final refusal: the old client ends the session, instead of holding later pushes back.
-        if let Some(log) = self.log_of(table).filter(|log| log.fault().is_some()) {
-            let free = log.figures().free_bytes;
-            let what = "bytes of the node's disk";
-            return Err(Refusal::too_large(what, DISK_RESERVE_BYTES, free));
-        }
-        let epoch = table.epoch_of(shard);
-        let resolving = self.resolve_sequence(table, shard, epoch, session, sequence);
-        resolving.await.map(drop)
     }
 
     /// Voids a sequence unless it has an outcome, and answers whether its push was applied. The

@@ -130,8 +130,6 @@ pub(super) fn missing(rules: &TableRules, view: &PullView<'_>) -> Missing {
     }
 }
 
-pub use self::PullContext as Ask;
-
 /// The context that all groups of one pull share.
 #[derive(Debug, Clone, Copy)]
 pub struct PullContext<'a> {

@@ -47,8 +47,6 @@ struct Idle {
     bytes: usize,
 }
 
-pub use self::ReplyPermit as ReplyPlace;
-
 /// A reservation of `bytes` of the reply budget, released on drop.
 #[derive(Debug)]
 pub struct ReplyPermit {
@@ -114,10 +112,6 @@ impl Replies {
         permit.map_err(|_| self.full())
     }
 
-    pub async fn place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPermit, Refusal> {
-        self.reserve(bytes).await
-    }
-
     /// [`Replies::reserve`] without waiting.
     ///
     /// # Errors
@@ -127,10 +121,6 @@ impl Replies {
             0 => self.take_budget(bytes).ok_or_else(|| self.full()),
             _ => Err(self.full()),
         }
-    }
-
-    pub fn try_place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPermit, Refusal> {
-        self.try_reserve(bytes)
     }
 
     fn take_budget(self: &Arc<Self>, bytes: usize) -> Option<ReplyPermit> {

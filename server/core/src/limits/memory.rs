@@ -8,7 +8,9 @@ use super::{LOG_BACKLOG_BYTES_MAX, REPLY_BYTES_MAX, REPLY_IDLE_BYTES_MAX, SAVED_
 /// starves another. The rest is for the program, links and frames.
 #[derive(Debug, Clone, Copy)]
 pub struct Budget {
+    /// The memory beside the pools.
     pub bytes: u64,
+    /// The number of threads that share it.
     pub serving_threads: usize,
     /// The bytes for the hot rows of tables on disk, if an operator has set them.
     pub disk_cache: Option<u64>,

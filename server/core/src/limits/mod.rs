@@ -121,9 +121,6 @@ pub const RECOVERY_WAIT: Duration = Duration::from_secs(15);
 /// How often a recovery logs its progress.
 pub const RECOVERY_PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Unused. It remains for programs that name it.
-pub const PERSIST_WAIT: Duration = Duration::from_hours(1);
-
 /// A push session must be idle for this long before it is expired to make room for a new one. The
 /// time exceeds the deadline of any push, including its retries.
 pub const SESSION_IDLE_MS_MIN: u64 = 30_000;
@@ -271,6 +268,7 @@ pub const CLIENT_LEASE: Duration = Duration::from_secs(2);
 
 /// How long after a shard was dropped new shards wait for its memory, and how often they check.
 pub const FREEING_WAIT: Duration = CLIENT_LEASE.saturating_mul(2);
+/// How often a node that waits for memory checks whether it has been freed.
 pub const FREEING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// That wait is extended by the time to free the shard at this rate, which allows for small pages.

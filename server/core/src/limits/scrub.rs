@@ -22,6 +22,7 @@ pub const RENEWAL_WARNED_EVERY: Duration = Duration::from_hours(6);
 /// How long a search for an erasure waits until a table that was just sealed has its mutable rows
 /// on disk, and how often it looks.
 pub const REPLACED_WRITTEN_WITHIN: Duration = Duration::from_mins(1);
+/// How often a search checks whether a replaced table's rows have been written to disk.
 pub const REPLACED_WRITTEN_POLL: Duration = Duration::from_millis(50);
 
 /// A requested scrub that makes no progress for this long is aborted.

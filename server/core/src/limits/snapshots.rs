@@ -18,6 +18,7 @@ pub(crate) const LANE_SAVED_BYTES_MIN: usize = 256 << 10;
 /// hashes. Each is the pools' total size divided by this, clamped to `SNAPSHOT_SHARE_BYTES`.
 /// Together with the saved rows they fit into what a cgroup leaves beside the pools.
 pub const SNAPSHOT_SHARE_PART: u64 = 32;
+/// The least and the most of each such share.
 pub const SNAPSHOT_SHARE_BYTES: [u64; 2] = [16 << 20, 64 << 20];
 
 /// The lanes of one repository that work on a piece at the same time. Each then holds a thread

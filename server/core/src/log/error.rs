@@ -55,6 +55,7 @@ pub enum LogError {
 }
 
 impl LogError {
+    /// The error of an operation on the file at `path`.
     pub fn file(path: &Path, source: io::Error) -> Self {
         Self::File {
             path: path.to_owned(),

@@ -10,21 +10,25 @@ use super::{metric, text_of};
 #[derive(Debug, Clone, Copy)]
 pub struct WhyWhole {
     label: &'static str,
+    /// The reason as the log states it.
     pub sentence: &'static str,
 }
 
 impl WhyWhole {
+    /// The node had no copy.
     pub const NEW: Self = Self::of("new", "this node has no earlier copy");
-    pub const NOT_LOGGED: Self = Self::of(
-        "not_logged",
-        "a catch-up needs durability `disk` and cluster version 3",
-    );
+    /// The table has no log to catch up from.
+    pub const NOT_LOGGED: Self = Self::of("not_logged", "a catch-up needs durability `disk`");
+    /// The earlier copy has left memory.
     pub const UNLOADED: Self = Self::of("unloaded", "the earlier copy is no longer in memory");
+    /// The earlier copy lacks the optimizer's state.
     pub const OPTIMIZER: Self = Self::of("optimizer", "the table was given an optimizer");
+    /// The log has no room for the changes.
     pub const LOG_SPACE: Self = Self::of(
         "log_space",
         "the node's write-ahead log is filling its disk",
     );
+    /// The primary does not know what has changed.
     pub const CHANGES_UNKNOWN: Self = Self::of(
         "changes_unknown",
         "its primary cannot send only the changes, and logs why",
@@ -35,14 +39,17 @@ impl WhyWhole {
     }
 }
 
+/// The counters of the copies that this node has received.
 #[derive(Debug)]
 pub struct CopyMetrics {
     registry: Registry,
+    /// The copies that took only the changes.
     pub caught_up: Counter,
     made_whole: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
 impl CopyMetrics {
+    /// Counters at zero.
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("mneme");
         let r = &mut registry;
@@ -69,6 +76,7 @@ impl CopyMetrics {
         metrics
     }
 
+    /// Counts a copy that was made from all rows.
     pub fn count_whole(&self, why: WhyWhole) {
         self.made_whole
             .get_or_create(&[("reason", why.label)])

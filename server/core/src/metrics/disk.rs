@@ -6,11 +6,13 @@ use prometheus_client::registry::Registry;
 use super::{SharedCounter, metric, text_of};
 use crate::caches::files::CacheMetrics;
 
+/// The counters of tables on disk.
 #[derive(Debug)]
 pub struct DiskMetrics {
     registry: Registry,
     pub(crate) blocks: SharedCounter,
     pub(crate) missed_blocks: Counter,
+    /// The bad blocks that were replaced from another copy.
     pub mended_blocks: Counter,
 }
 

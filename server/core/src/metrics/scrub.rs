@@ -8,16 +8,22 @@ use prometheus_client::registry::Registry;
 use super::scrape::gauge;
 use super::{metric, text_of};
 
+/// The counters of the scrubber.
 #[derive(Debug)]
 pub struct ScrubMetrics {
     registry: Registry,
+    /// The files that were checked.
     pub files: Counter,
+    /// The bytes that were checked.
     pub bytes: Counter,
+    /// The damaged files that were found.
     pub found: Counter,
+    /// The damaged files that were repaired.
     pub repaired: Counter,
 }
 
 impl ScrubMetrics {
+    /// Counters at zero.
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("mneme");
         let r = &mut registry;

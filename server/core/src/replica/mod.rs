@@ -78,11 +78,14 @@ pub trait LogStore<R> {
 pub enum CatchUp<'a> {
     /// See [`Shard::skip_ahead`].
     Begin {
+        /// A position that the copy holds, from which the changes begin.
         base: LogIndex,
+        /// The shard's state apart from its rows.
         head: &'a [u8],
     },
     /// See [`Shard::take_changes`].
     Rows(&'a Entry),
+    /// The copy has all changes.
     End,
 }
 

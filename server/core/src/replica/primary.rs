@@ -264,14 +264,6 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    pub fn hear(&mut self, node: NodeId) {
-        self.note_alive(node);
-    }
-
-    pub fn look(&mut self, node: NodeId, now_ms: u64, is_awaited: bool) -> Option<Removal> {
-        self.check_backup(node, now_ms, is_awaited)
-    }
-
     /// Checks on the backup on `node`; call it at every `BACKUP_LOOK_INTERVAL` while the backup
     /// owes an answer. `is_awaited` says whether a request waits for the shard. Returns the reason
     /// if the catalogue is to be asked to remove the backup. Entries still need the backup until

@@ -20,9 +20,6 @@ pub use sender::Sender;
 
 /// How a sender tells the catalogue of backups that do not answer.
 pub trait BackupReports: Send + Sync {
-    /// Whether the catalogue replaces a primary that is cut off from its backups.
-    fn can_depose(&self) -> bool;
-
     /// Notes, for the next heartbeat, that a primary reaches none of these backups.
     fn note_unreached(&self, backups: Vec<NodeId>);
 

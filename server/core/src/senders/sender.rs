@@ -354,7 +354,6 @@ impl Sender {
             let mut removals = Vec::new();
             let mut is_owed = false;
             let mut unreached = Vec::new();
-            let can_be_deposed = self.catalogue.can_depose();
             self.each_shard(0, |index, shard| {
                 let is_awaited = shard.is_awaited();
                 let asks_others = shard.change(|core| {
@@ -362,7 +361,7 @@ impl Sender {
                     let shard = index;
                     let epoch = core.epoch();
                     let why = core.check_backup(node, now_ms, is_awaited);
-                    let why = why.filter(|_| !(can_be_deposed && core.awaits_verdict(node)));
+                    let why = why.filter(|_| !core.awaits_verdict(node));
                     removals.extend(why.map(|why| (CopyRemoval { shard, epoch, node }, why)));
                     unreached.append(&mut core.unreached_backups());
                     core.is_asking()

@@ -35,9 +35,6 @@ pub trait Background: Send + Sync + 'static {
         request: NodeRequest,
     ) -> BoxFuture<'a, Result<NodeResponse, Refusal>>;
 
-    /// The name for `peer` in the grant that a permission error suggests.
-    fn grantee_of(&self, peer: &Certificate) -> String;
-
     /// The cluster version as of the last heartbeat.
     fn cluster_version(&self) -> u32;
 

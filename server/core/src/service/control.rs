@@ -11,7 +11,6 @@ use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
 use mneme_proto::rdma::RdmaRequest;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse};
-use mneme_proto::version::CLUSTER_VERSION_THIRD;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::caches::check_not_cache;
@@ -71,16 +70,8 @@ impl Service {
             NodeRequest::OpenSessions { shards, .. } => {
                 NodeResponse::Sessions(self.engine.open_sessions(table(), &shards).await?)
             }
-            NodeRequest::VoidSequence {
-                shard,
-                session,
-                sequence,
-                ..
-            } => {
-                self.engine
-                    .void_sequence(table(), shard, session, sequence)
-                    .await?;
-                NodeResponse::Done
+            NodeRequest::VoidSequence { .. } => {
+                return Err(malformed("no client of wire 7 or later sends this request"));
             }
             NodeRequest::ResolveSequence {
                 shard,
@@ -155,10 +146,7 @@ impl Service {
                 NodeResponse::Rdma(self.answer_rdma(caller, request, named).await?)
             }
             NodeRequest::CloseSessions { sessions, .. } => {
-                // Earlier releases cannot read the entry.
-                if self.background.cluster_version() >= CLUSTER_VERSION_THIRD {
-                    self.engine.close_sessions(table(), &sessions);
-                }
+                self.engine.close_sessions(table(), &sessions);
                 NodeResponse::Done
             }
             NodeRequest::Progress(()) => NodeResponse::Progress(mneme_host::progress::steps()),

@@ -154,7 +154,6 @@ async fn serve_connection(
             certificate: &peer.certificate,
             local: Some(peer),
             arrival: Arrival::by(TrafficPath::Local, header.time_left(), Duration::ZERO),
-            is_current: false,
             declined: None,
         };
         let answer = service.answer(caller, kind, body, incoming.scheduler).await;

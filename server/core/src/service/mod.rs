@@ -64,8 +64,11 @@ use traffic::Arrival;
 /// The parts of a node that serving threads need to answer requests.
 #[derive(Clone)]
 pub struct Resources {
+    /// The node's tables.
     pub engine: Arc<Engine>,
+    /// The regions that clients read directly.
     pub sharing: Arc<SharedRegions>,
+    /// The node's work that may wait, such as requests to the catalogue.
     pub background: Arc<dyn Background>,
     /// The runtime for background work.
     pub runtime: Handle,
@@ -131,8 +134,6 @@ struct Caller<'a> {
     /// The caller's session, if the request came over the local socket.
     local: Option<&'a LocalPeer>,
     arrival: Arrival,
-    /// Whether the caller's wire version is known to be newer than 0.3.0's. Only QUIC reveals it.
-    is_current: bool,
     /// Set if the transport has made the first attempt at this frame of pulls.
     declined: Option<Declined>,
 }
@@ -386,7 +387,7 @@ impl Service {
         }
         let mut found = access::permitted(peer, id, self.newer(id).await, needs);
         if let Err(Refusal::NotPermitted { principal, .. }) = &mut found {
-            *principal = self.background.grantee_of(peer);
+            *principal = peer.qualified().name;
         }
         found
     }

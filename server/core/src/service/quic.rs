@@ -64,7 +64,6 @@ async fn serve_request(service: &Service, mut request: Request) -> Result<(), Ne
         certificate: &certificate,
         local: None,
         arrival: Arrival::by(TrafficPath::Quic, header.time_left(), Duration::ZERO),
-        is_current: request.link().version() > mneme_proto::wire3::VERSION,
         declined: None,
     };
     let body = body.into_contiguous();

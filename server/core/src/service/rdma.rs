@@ -10,7 +10,7 @@ use mneme_host::blocking::block_in_place;
 use mneme_net::Certificate;
 use mneme_net::rdma::IncomingFrame;
 use mneme_proto::frame::FrameKind;
-use mneme_proto::rdma::{ECHO, Purpose, RdmaRequest, RdmaResponse};
+use mneme_proto::rdma::{ECHO, RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::traffic::TrafficPath;
 use tokio::runtime::Handle;
@@ -47,7 +47,6 @@ async fn serve_request(service: Rc<Service>, certificate: Arc<Certificate>, fram
         certificate: &certificate,
         local: None,
         arrival: Arrival::by(TrafficPath::Rdma, frame.time_left, Duration::ZERO),
-        is_current: false,
         declined: None,
     };
     let answering = service.answer(caller, frame.kind, frame.body.clone(), OnceCell::new());
@@ -72,18 +71,6 @@ impl Service {
         table: Option<Arc<Table>>,
     ) -> Result<RdmaResponse, Refusal> {
         let peer = Arc::new(caller.certificate.clone());
-        let open = |peer, port, pairs, needed, purpose| {
-            let wanted = Wanted {
-                port,
-                pairs,
-                needed,
-                purpose,
-            };
-            let engine = Arc::clone(&self.engine);
-            self.in_device(DeviceWork::Pairs, move |rdma| {
-                rdma.connect(peer, wanted, &engine.tables)
-            })
-        };
         match request {
             RdmaRequest::Renew { session } => {
                 let rdma = self.sharing.rdma();
@@ -94,17 +81,25 @@ impl Service {
                 self.in_device(DeviceWork::Pairs, |rdma| Ok(rdma.offers()))
                     .await
             }
-            RdmaRequest::Connect { pairs, reads } => {
-                let purpose = reads.map_or(Purpose::Frames, Purpose::Reads);
-                let needed = pairs.len();
-                open(peer, None, pairs, needed, purpose).await
-            }
+            RdmaRequest::Connect { .. } => Err(Refusal::malformed("the request names no port")),
             RdmaRequest::Open {
                 port,
                 pairs,
                 needed,
                 purpose,
-            } => open(peer, Some(port), pairs, needed.into(), purpose).await,
+            } => {
+                let wanted = Wanted {
+                    port,
+                    pairs,
+                    needed: needed.into(),
+                    purpose,
+                };
+                let engine = Arc::clone(&self.engine);
+                self.in_device(DeviceWork::Pairs, move |rdma| {
+                    rdma.connect(peer, wanted, &engine.tables)
+                })
+                .await
+            }
             RdmaRequest::Attach {
                 session,
                 generation,

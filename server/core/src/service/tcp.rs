@@ -89,7 +89,6 @@ async fn serve_connection(
                 certificate,
                 local: None,
                 arrival: Arrival::by(path, request.time_left, request.queued),
-                is_current: false,
                 declined: None,
             };
             match is_client.then(|| service.first_attempt(caller, own(), request, out))? {
@@ -133,7 +132,6 @@ async fn serve_connection(
             certificate,
             local: None,
             arrival: Arrival::by(path, requests.time_left(), requests.queued()),
-            is_current: false,
             declined,
         };
         let answer = match large {

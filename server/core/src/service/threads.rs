@@ -28,8 +28,11 @@ use crate::limits::{
 
 /// The configuration of a node's listeners and serving threads.
 pub struct Listen {
+    /// The address to listen on.
     pub addr: SocketAddr,
+    /// The node's certificate.
     pub identity: Identity,
+    /// The options of its links.
     pub links: LinkOptions,
     /// What to allow over TCP, at the port number of `addr`.
     pub tcp: TcpMode,
@@ -50,6 +53,7 @@ pub struct Listen {
 /// A node's bound endpoint and local socket.
 #[derive(Clone)]
 pub struct Bound {
+    /// The endpoint that all threads share.
     pub endpoint: Endpoint,
     /// The name of the local socket, if the node has one.
     pub socket: Option<String>,

@@ -165,7 +165,7 @@ impl Service {
             tables.retain(|id| engine.tables.get(*id).is_some_and(may_read));
             let mut all = engine.traffic.last_use(tables);
             for (id, last) in &mut all {
-                let holders = sharing.view_holders(|viewed| viewed.id == *id, true);
+                let holders = sharing.view_holders(|viewed| viewed.id == *id);
                 last.has_views = !holders.is_empty();
             }
             Ok(NodeResponse::LastUse(all))

@@ -65,7 +65,7 @@ impl Service {
         if !ended.is_empty() {
             let by = peer.qualified();
             for view in &ended {
-                let mut holder = view.holder(true);
+                let mut holder = view.holder();
                 holder.split_names();
                 let of = holder.listed_principal();
                 let table = holder.full_name();
@@ -80,7 +80,7 @@ impl Service {
             };
             self.in_background(free).await?;
         }
-        let holders = self.sharing.view_holders(is_wanted, caller.is_current);
+        let holders = self.sharing.view_holders(is_wanted);
         Ok(NodeResponse::Holders(holders))
     }
 }

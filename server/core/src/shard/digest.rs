@@ -70,6 +70,7 @@ impl<R: Rows> Shard<R> {
         }
     }
 
+    /// Drops a digest that nobody has fetched in time.
     pub fn expire_digest(&mut self, now_ms: u64) {
         self.digest
             .take_if(|digest| digest.until_ms.is_some_and(|until_ms| until_ms <= now_ms));

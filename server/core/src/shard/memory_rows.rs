@@ -27,10 +27,6 @@ impl Shard<MutableWriter> {
         self.rows.advance_growth(steps)
     }
 
-    pub fn settle_index(&mut self, steps: u32) -> Result<bool, PoolError> {
-        self.advance_index_growth(steps)
-    }
-
     /// Returns up to `most` bytes of memory that are worth converting to huge pages, which the
     /// caller does after releasing the shard's lock. Each range is returned only once.
     pub fn small_pages(&mut self, most: u64) -> Option<SmallPages> {

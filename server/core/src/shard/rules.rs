@@ -1,8 +1,5 @@
 //! The properties of a table that pushes and pulls need, computed once per table.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
-
 use mneme_proto::cache::CacheGeometry;
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::frame::{Assigned, PushMode, PushView};
@@ -13,7 +10,6 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::{Retention, Usage};
 use mneme_proto::schema::{KeyType, Optimizer, RowSchema, TableSpec};
 use mneme_proto::table_options::{RowSeed, TableOptions};
-use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 use zerocopy::IntoBytes;
 
 use super::narrow::Narrow;
@@ -67,9 +63,7 @@ pub struct TableRules {
     key_type: KeyType,
     /// The rules by which a dense table was filled, if these would fill it otherwise (I-10).
     first: Option<Box<Self>>,
-    /// The cluster version as the node knows it; `None` stands for the newest.
-    cluster_version: Option<Arc<AtomicU32>>,
-    /// Whether an assign or an add can change a row's optimizer state at any cluster version.
+    /// Whether an assign or an add can change a row's optimizer state.
     pub(crate) may_derive_state: bool,
 }
 
@@ -95,7 +89,6 @@ impl TableRules {
         });
         Self {
             first,
-            cluster_version: None,
             may_derive_state: matches!(spec.optimizer, Optimizer::Ftrl { .. })
                 || spec.optimizer.catches_up(),
             table,
@@ -121,20 +114,6 @@ impl TableRules {
             optimizer: spec.optimizer,
             key_type: spec.key_type,
         }
-    }
-
-    /// Makes the rules follow the version of a cluster, which may rise.
-    #[must_use]
-    pub fn in_cluster(mut self, version: &Arc<AtomicU32>) -> Self {
-        self.cluster_version = Some(Arc::clone(version));
-        self
-    }
-
-    /// Whether a written row keeps its last step of `step=catch_up`. It does while the cluster may
-    /// have primaries of release 0.6.0, so that all of them compute the same.
-    pub(crate) fn keeps_last_step(&self) -> bool {
-        let is_older = |own: &Arc<AtomicU32>| own.load(Ordering::Relaxed) < CLUSTER_VERSION_FIFTH;
-        !matches!(self.rule, Rule::Ftrl(_)) && self.cluster_version.as_ref().is_some_and(is_older)
     }
 
     /// The rules that give a dense shard its initial rows.
@@ -291,7 +270,6 @@ impl TableRules {
                     self.schema.words()
                 ));
             }
-            // A client before 0.6.0 does not know that a rule catches up, and sends no number.
             PushMode::Gradient
                 if self.optimizer.wants_step() && !self.optimizer.catches_up() && step == 0 =>
             {

@@ -53,8 +53,6 @@ pub struct SharedRegions {
     draining: watch::Sender<usize>,
 }
 
-pub use self::SharedRegions as Sharing;
-
 #[derive(Debug, Default)]
 struct Regions {
     leases: ClientLeases,
@@ -259,10 +257,6 @@ impl SharedRegions {
     pub async fn until_drained(&self) {
         // This cannot fail, because `self` holds the sender.
         let _ = self.draining.subscribe().wait_for(|left| *left == 0).await;
-    }
-
-    pub async fn settled(&self) {
-        self.until_drained().await;
     }
 
     /// Releases the regions that no client reads any more. Returns the time until the next is due.

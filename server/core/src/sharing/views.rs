@@ -149,17 +149,11 @@ impl View {
         self.shards.values().filter(|shard| is_retired(shard))
     }
 
-    /// Describes the view. `with_tenants` puts the tenants before the names of table and principal,
-    /// which clients of wire 3 do not expect.
-    pub(crate) fn holder(&self, with_tenants: bool) -> ViewHolder {
+    /// Describes the view, with the tenants before the names of table and principal.
+    pub(crate) fn holder(&self) -> ViewHolder {
         let mut holder = ViewHolder::default();
-        let spec = &self.table.spec;
-        let certificate = &self.viewer.certificate;
-        (holder.table, holder.principal) = if with_tenants {
-            (spec.full_name(), certificate.grantee().to_string())
-        } else {
-            (spec.name.clone(), certificate.principal.name.clone())
-        };
+        holder.table = self.table.spec.full_name();
+        holder.principal = self.viewer.certificate.grantee().to_string();
         holder.generation = self.generation;
         holder.process = self.viewer.process;
         holder.bytes = self.shards.values().map(|shard| shard.bytes()).sum();
@@ -211,10 +205,10 @@ fn viewed<'a>(
              option, or move the table with `mneme table set {name} --tier dram`"
         )));
     }
-    // Only users of older clients see this error. A current client retries with a lease.
+    // The client retries with a lease.
     if pool.device.is_some() && !viewer.is_leasing() {
         return Err(refused(format!(
-            "'{name}' is in a dax: pool, whose views need a lease: upgrade this client"
+            "'{name}' is in a dax: pool, whose views need a lease"
         )));
     }
     // Reading a released huge page allocates a new one, and raises SIGBUS if none is free.
@@ -393,14 +387,10 @@ impl SharedRegions {
 
     /// The views of the tables that `is_wanted`. `with_tenants` puts the tenants before the
     /// names of table and principal, which clients of wire 3 do not expect.
-    pub(crate) fn view_holders(
-        &self,
-        is_wanted: impl Fn(&Table) -> bool,
-        with_tenants: bool,
-    ) -> Vec<ViewHolder> {
+    pub(crate) fn view_holders(&self, is_wanted: impl Fn(&Table) -> bool) -> Vec<ViewHolder> {
         let views = lock(&self.views.0);
         let wanted = views.values().filter(|view| is_wanted(&view.table));
-        wanted.map(|view| view.holder(with_tenants)).collect()
+        wanted.map(|view| view.holder()).collect()
     }
 
     /// Sums the bytes that views hold of each version. A shard in several views counts once.

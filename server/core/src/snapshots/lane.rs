@@ -30,8 +30,10 @@ use crate::tables::{Source, Table, Tables};
 /// Some shards of a table whose points are fixed.
 #[derive(Debug)]
 pub struct Lane {
+    /// The table that it reads.
     pub table: TableId,
     generation: TableGeneration,
+    /// The layout of its rows.
     pub shape: RowShape,
     /// The rows of all shards at their points.
     pub rows: u64,
@@ -263,6 +265,7 @@ impl Lane {
         Ok(SnapshotResponse::Rows(rows))
     }
 
+    /// Whether this node is still writing the lane's rows to a repository.
     pub fn is_being_written(&self) -> bool {
         let status = lock(&self.status);
         status.is_written_here && status.outcome.is_none()

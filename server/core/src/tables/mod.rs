@@ -28,8 +28,6 @@ pub use table::{
     JoinerSlot, LocalShard, MoveRole, Outage, Peer, SealedSet, ShardRole, Source, Table,
 };
 
-pub use table::LocalShard as Place;
-
 pub(crate) type TablesById = FxHashMap<TableId, Arc<Table>>;
 
 /// All tables of a node. Requests load the map once; changes replace it.

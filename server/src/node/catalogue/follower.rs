@@ -15,7 +15,6 @@ use mneme_proto::health::NodeHealth;
 use mneme_proto::ids::ClusterId;
 use mneme_proto::lineage::{Lineage, NodeCall, Position};
 use mneme_proto::map::NodeEntry;
-use mneme_proto::refusal::Refusal;
 
 use super::unexpected;
 use crate::node::directory::{DataDir, DataError};
@@ -148,16 +147,9 @@ impl Follower {
                 health: health.clone(),
                 request: request.to_bytes().into(),
             });
-            let reply = match (self.link.ask(call, deadline).await, position) {
-                (Ok(CatalogueResponse::Followed(reply)), _) => reply,
-                // A catalogue of release 0.3.0 has no history.
-                (Err(CatalogueError::Refused(Refusal::Version { .. })), None) => {
-                    return Ok((self.link.ask(request, deadline).await?, Vec::new()));
-                }
-                (Err(CatalogueError::Refused(Refusal::Version { .. })), Some(position)) => {
-                    return Err(self.other_history(position));
-                }
-                (answer, _) => return Err(unexpected(&answer?).into()),
+            let reply = match self.link.ask(call, deadline).await? {
+                CatalogueResponse::Followed(reply) => reply,
+                other => return Err(unexpected(&other).into()),
             };
             match (reply.response, position) {
                 (Some(response), _) if self.advance(position, &reply.lineage) => {

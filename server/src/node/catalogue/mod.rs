@@ -24,7 +24,6 @@ use std::time::Instant;
 use bytes::Bytes;
 use mneme_host::clock;
 use mneme_host::sync::lock;
-use mneme_net::Certificate;
 use mneme_net::catalogue::{CatalogueError, MapFetcher};
 use mneme_proto::codec::kind_of;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, CopyRemoval, TableRef};
@@ -34,7 +33,6 @@ use mneme_proto::map::TableMap;
 use mneme_proto::moves::FinishedMove;
 use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::CLUSTER_VERSION_SECOND;
 
 use super::directory::DataDir;
 use super::error::{NodeError, Stop, internal};
@@ -139,21 +137,6 @@ impl CatalogueConnection {
     /// The cluster version as of the last heartbeat; 0 before it.
     pub(super) fn cluster_version(&self) -> u32 {
         self.version.load(Ordering::Relaxed)
-    }
-
-    /// Whether the cluster is known to have version 2 or a later one.
-    pub(super) fn has_second_version(&self) -> bool {
-        self.cluster_version() >= CLUSTER_VERSION_SECOND
-    }
-
-    /// The name for `peer` in the grant that a permission error suggests. It omits the tenant at
-    /// cluster version 1, which accepts no tenant-qualified names.
-    pub(super) fn grantee_of(&self, peer: &Certificate) -> String {
-        if self.has_second_version() {
-            peer.qualified().name
-        } else {
-            peer.principal.name.clone()
-        }
     }
 
     /// Asks the catalogue, within the usual deadline.
@@ -281,7 +264,7 @@ impl CatalogueConnection {
         let known = known.as_ref().map(|(revision, map)| (*revision, &map[..]));
         let deadline = clock::now() + CATALOGUE_DEADLINE;
         let ask = |request| self.ask_until(deadline, request);
-        let archive = self.fetcher.fetch(&self.follower.link, table, known, ask);
+        let archive = self.fetcher.fetch(table, known, ask);
         self.decode_map(archive.await?)
     }
 

@@ -53,7 +53,7 @@ use records::{read_record, unless_damaged, write_record};
 
 pub use error::DataError;
 pub(crate) use records::OwnerRecord;
-pub use records::{IncarnationRecord, IncarnationRecord as Life, MutableRecord};
+pub use records::{IncarnationRecord, MutableRecord};
 pub use replaced::ReplacedFile;
 pub(crate) use tables::StoredTable;
 

@@ -12,10 +12,8 @@ use std::path::Path;
 
 use mneme_proto::codec::{self, CodecError, Message};
 use mneme_proto::ids::{ClusterId, Epoch, Incarnation, NodeId, ShardIndex};
-use mneme_proto::records::TableRecord;
-use mneme_proto::translation::Translation;
+use mneme_proto::tags;
 use mneme_proto::version::CLUSTER_VERSIONS;
-use mneme_proto::{tags, wire1, wire3};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::DataError;
@@ -27,9 +25,9 @@ const MAGIC: [u8; 4] = *b"MNDR";
 /// Version of the records and of the directory's layout.
 const FORMAT: u32 = 4;
 /// The format of a record without required fields, which releases from 0.3.0 on read.
-const FORMAT_3: u32 = wire3::VERSION as u32;
+const FORMAT_3: u32 = 3;
 /// The format that nodes of version 1 wrote.
-const FORMAT_1: u32 = wire1::VERSION as u32;
+const FORMAT_1: u32 = 1;
 const HEADER_BYTES: usize = 12;
 
 /// One incarnation of a node: the ids that a process got when it registered.
@@ -87,14 +85,6 @@ pub(super) fn mutable_records(
         journal: None,
     };
     Ok(records.into_iter().map(|(s, r)| (s, today(r))).collect())
-}
-
-/// Decodes a table's record, converting from an earlier release's format if needed.
-pub(super) fn table_record(format: u32, archive: &[u8]) -> Result<TableRecord, CodecError> {
-    match u16::try_from(format).ok().and_then(Translation::of) {
-        Some(released) => released.table_record(archive),
-        None => codec::decode(archive),
-    }
 }
 
 /// Writes a record in place of the former one.

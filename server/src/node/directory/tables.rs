@@ -8,7 +8,7 @@ use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::records::TableRecord;
 
 use super::files::{entries, sync_dir};
-use super::records::{mutable_records, read_record, read_record_as, table_record, unless_damaged};
+use super::records::{mutable_records, read_record, read_record_as, unless_damaged};
 use super::{DataDir, DataError, FoundTable, MutableRecords, ReplacedFile, SealedFile, replaced};
 use crate::log::JournalRecord;
 use crate::pools::PoolRecord;
@@ -32,7 +32,7 @@ pub(crate) struct StoredTable {
 impl StoredTable {
     fn read(table: TableId, folder: &Path) -> Result<Self, DataError> {
         let mut damage = Vec::new();
-        let record = read_record_as(&folder.join("table"), table_record);
+        let record = read_record_as(&folder.join("table"), TableRecord::from_format);
         let record = unless_damaged(record, &mut damage)?;
         let mutable = read_record_as(&folder.join("mutable"), mutable_records);
         let mutable = unless_damaged(mutable, &mut damage)?;

@@ -10,7 +10,6 @@ use mneme_memory::SealedShard;
 use mneme_proto::control::{NodeResponse, SealedReplica, ShardStatus};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::CLUSTER_VERSION_THIRD;
 use tokio::sync::OwnedMutexGuard;
 
 use super::seal::set_sealed;
@@ -130,11 +129,7 @@ impl Loads {
         // A report on one shard suffices for the catalogue to abort the load and tell all nodes.
         let first = table.own_shards().next();
         if let Some((shard, _)) = first {
-            let status = match self.catalogue.cluster_version() {
-                CLUSTER_VERSION_THIRD.. => ShardStatus::Abandoned(()),
-                _ => ShardStatus::Failed("its load was given up".into()),
-            };
-            let report = table.report(shard, generation, status);
+            let report = table.report(shard, generation, ShardStatus::Abandoned(()));
             self.catalogue.report(vec![report]).await?;
         }
         // A publish may have come first, or the report may have named an old epoch.

@@ -262,7 +262,7 @@ impl LocalCopies {
             }
             _ => {
                 let rules = TableRules::with_options(map.table, &map.spec, &map.options);
-                Arc::new(rules.in_cluster(&self.catalogue.version))
+                Arc::new(rules)
             }
         };
         Ok(Table {

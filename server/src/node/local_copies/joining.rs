@@ -161,7 +161,7 @@ impl LocalCopies {
         self.read_interrupted(id).await;
         if table.places[index.0 as usize].kept.is_none() {
             return Ok(Some(WhyWhole::NEW));
-        } else if !self.may_catch_up(table) {
+        } else if !Self::may_catch_up(table) {
             return Ok(Some(WhyWhole::NOT_LOGGED));
         } else if log.is_filling_disk() {
             return Ok(Some(WhyWhole::LOG_SPACE));

@@ -118,8 +118,7 @@ impl LocalCopies {
         let pools = held.pools.clone();
         drop(held);
         let mut numbers = self.catalogue.numbers(2 * wanted.len() as u64).await?;
-        let rules = TableRules::with_options(table, &spec, &options);
-        let rules = Arc::new(rules.in_cluster(&self.catalogue.version));
+        let rules = Arc::new(TableRules::with_options(table, &spec, &options));
         let maker = ShardMaker::new(&self.storage, &spec, &rules).by_record(&pools);
         let shards = wanted.into_iter().map(|shard| (shard, numbers.split(2)));
         block_in_place(|| {

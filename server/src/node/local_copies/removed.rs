@@ -12,7 +12,6 @@ use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::moves::RemovedRows;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
-use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
 use super::LocalCopies;
 use super::recovering::{note_results, targets};
@@ -24,10 +23,9 @@ use crate::node::storage::{Event, State};
 use crate::tables::{LocalShard, Table};
 
 impl LocalCopies {
-    /// Whether the table's removed copies may catch up. Earlier releases lack the formats for it.
-    pub(super) fn may_catch_up(&self, table: &Table) -> bool {
+    /// Whether the table's removed copies may catch up.
+    pub(super) fn may_catch_up(table: &Table) -> bool {
         table.spec.durability == Durability::Disk
-            && self.catalogue.cluster_version() >= CLUSTER_VERSION_THIRD
     }
 
     /// Saves the removed copies that are not about to catch up to their files. `waiting_ms` is when
@@ -47,7 +45,7 @@ impl LocalCopies {
         // The uncommitted entries of a removed copy keep the log from being cut.
         let is_urgent = self.engine.disk_fault().is_some() || self.storage.log.is_filling_disk();
         let due_in = |table: &Arc<Table>| {
-            let are_all_due = is_over || is_urgent || !self.may_catch_up(table);
+            let are_all_due = is_over || is_urgent || !Self::may_catch_up(table);
             let places = (0..).map(ShardIndex).zip(&table.places);
             let alone = places.filter_map(|(at, local)| local.is_kept_alone.then_some(at));
             (table.id, are_all_due, Vec::from_iter(alone))

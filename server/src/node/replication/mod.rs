@@ -152,10 +152,6 @@ impl Replication {
 }
 
 impl BackupReports for CatalogueConnection {
-    fn can_depose(&self) -> bool {
-        self.has_second_version()
-    }
-
     fn note_unreached(&self, backups: Vec<NodeId>) {
         self.health.note_unreached(backups);
     }

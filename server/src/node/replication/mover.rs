@@ -7,7 +7,6 @@ use std::time::Instant;
 use mneme_host::clock;
 use mneme_proto::ids::{Epoch, ShardIndex, TableId};
 use mneme_proto::moves::FinishedMove;
-use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use tokio::time::sleep;
 
 use super::Shared;
@@ -60,17 +59,12 @@ fn advance(
     let Some(table) = shared.engine.tables.get(id) else {
         return ended;
     };
-    // A leader of an older release would restart a declined move at once.
-    let may_decline = shared.catalogue.cluster_version() >= CLUSTER_VERSION_FOURTH;
     let is_moving = |index: &ShardIndex| table.places[index.0 as usize].moving.is_some();
     for (index, shard) in table.primaries().filter(|(index, _)| is_moving(index)) {
         let was_serving = shard.is_serving();
         let local = &table.places[index.0 as usize];
         let (end, epoch, copied, why_whole) = shard.change(|core| {
-            if local.is_move_optional
-                && may_decline
-                && (core.is_captured() || core.is_scanned(now_ms()))
-            {
+            if local.is_move_optional && (core.is_captured() || core.is_scanned(now_ms())) {
                 core.give_up("a scan or a snapshot is reading the shard".into());
             }
             let end = core.advance_move(now_ms());

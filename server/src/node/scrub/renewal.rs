@@ -15,7 +15,6 @@ use std::time::{Duration, SystemTime};
 use mneme_host::blocking::block_in_place;
 use mneme_host::clock;
 use mneme_host::sync::lock;
-use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use tokio::time::{sleep, timeout};
 
 use super::Scrubber;
@@ -33,9 +32,7 @@ impl Scrubber {
         }
         self.local_copies.until_recovered().await;
         loop {
-            // Release 0.5.0 would take a renewal's record for that of a missing shard.
-            let may_renew = self.local_copies.catalogue.cluster_version() >= CLUSTER_VERSION_FOURTH;
-            if may_renew && self.log_age() >= interval {
+            if self.log_age() >= interval {
                 self.renew().await;
             }
             let left = Some(interval.saturating_sub(self.log_age())).filter(|own| !own.is_zero());

@@ -14,7 +14,6 @@ use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::TAKE_AGAIN;
-use mneme_proto::schema::Optimizer;
 use mneme_proto::snapshot::{
     PlaceRequest, PlaceResponse, Probe, SnapshotRequest, SnapshotResponse,
 };
@@ -98,15 +97,8 @@ impl Snapshots {
                 generation,
                 shards,
                 with_usage,
-                state_bytes,
+                ..
             } => {
-                // An older client would record a shorter state than the files have.
-                let rule = table.spec.optimizer;
-                let has_more = rule.catches_up() && matches!(rule, Optimizer::Sgd { .. });
-                if has_more && generation.0 == 0 && state_bytes == 0 {
-                    let why = "sgd with step=catch_up needs a client of 0.6.0 or later".into();
-                    return Err(Refusal::Snapshot { why });
-                }
                 let lanes = &engine.lanes;
                 let begin = || lanes.begin(&table, &owner, lane, generation, with_usage, &shards);
                 let begun = block_in_place(begin)?;
@@ -232,7 +224,7 @@ impl Snapshots {
                 );
                 Err(Refusal::Snapshot { why })
             }
-            Ok(_) | Err(Refusal::Version { .. }) => Ok(()),
+            Ok(_) => Ok(()),
             Err(refusal) => Err(refusal),
         }
     }
@@ -270,7 +262,7 @@ impl Snapshots {
                     "{} repository '{name}': if it exists, an admin can run `mneme repository \
                      grant {name} {} {needs}`",
                     needs.verb(),
-                    catalogue.grantee_of(peer)
+                    peer.qualified().name
                 ),
             ));
         };

@@ -18,7 +18,6 @@ use mneme_proto::ids::TableId;
 use mneme_proto::map::TableState;
 use mneme_proto::schema::TableSpec;
 use mneme_proto::snapshot::PlaceRequest;
-use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use mneme_snapshot::Coverage;
 
 use super::{Job, Snapshot};
@@ -27,9 +26,6 @@ use crate::setters::setters;
 use crate::snapshots::parallel::Tally;
 use crate::snapshots::{CreatedAll, Place, SnapshotError, Snapshots};
 use rounds::Rounds;
-
-const NO_CATALOGUE_YET: &str = "the catalogue is not in the snapshot, and the ages of snapshots \
-                                are not recorded, until you run `mneme cluster finalize`";
 
 const NO_BUNDLES: &str = "only the snapshot of an admin has the versions and labels of bundles: \
                           after a restore of this one, run `mneme bundle commit --adopt`";
@@ -191,7 +187,7 @@ impl SnapshotAll {
         };
         // The job only commits the manifest. `rounds` writes the rows.
         let mut job = options.job(client, snapshots, base.as_ref());
-        let mut rounds = Rounds::new(client, options, base, &status, job.snapshots.takes_parts()?);
+        let mut rounds = Rounds::new(client, options, base, &status);
         let mut faults = Vec::new();
         if backup.is_none() && !bundles.is_empty() {
             job.warnings.push(NO_BUNDLES.into());
@@ -206,8 +202,8 @@ impl SnapshotAll {
         let write = || {
             job.announce()?;
             if let Some(backup) = backup {
-                match backup.and_then(|backup| write_catalogue(backup, &mut job)) {
-                    Ok(checksum) => coverage.catalogue = checksum,
+                match backup.and_then(|backup| write_catalogue(backup, &job)) {
+                    Ok(checksum) => coverage.catalogue = Some(checksum),
                     Err(error) => faults.push(format!("it lacks the catalogue: {error}")),
                 }
             }
@@ -261,26 +257,17 @@ fn lost_live(bundle: &BundleRecord, is_known: impl Fn(TableId) -> bool) -> Optio
     tables.any(|table| !is_known(table.id)).then(why)
 }
 
-/// A backup of the catalogue. There is none while the cluster can still be downgraded to release
-/// 0.3.0, which would never delete its file.
-fn catalogue_backup(client: &Client) -> Result<Option<Vec<u8>>, SnapshotError> {
-    if client.maintenance_status()?.version == CLUSTER_VERSION_FIRST {
-        return Ok(None);
-    }
-    Ok(Some(crate::backup::to_bytes(&client.catalogue_backup()?)))
+fn catalogue_backup(client: &Client) -> Result<Vec<u8>, SnapshotError> {
+    Ok(crate::backup::to_bytes(&client.catalogue_backup()?))
 }
 
-/// Writes the backup beside the snapshot, and returns its checksum. Warns if there is none.
-fn write_catalogue(backup: Option<Vec<u8>>, job: &mut Job) -> Result<Option<u32>, SnapshotError> {
-    let Some(backup) = backup else {
-        job.warnings.push(NO_CATALOGUE_YET.into());
-        return Ok(None);
-    };
+/// Writes the backup beside the snapshot, and returns its checksum.
+fn write_catalogue(backup: Vec<u8>, job: &Job) -> Result<u32, SnapshotError> {
     let id = job.manifest.id;
     let checksum = crc32c::crc32c(&backup);
     let request = PlaceRequest::WriteCatalogue { id, backup };
     job.snapshots.execute_with_retry(request)?;
-    Ok(Some(checksum))
+    Ok(checksum)
 }
 
 #[cfg(test)]

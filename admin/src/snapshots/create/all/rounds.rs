@@ -11,14 +11,10 @@ use mneme_client::{ClusterStatus, TableMap, TableSummary};
 use mneme_host::sort::SharedSort;
 use mneme_proto::ids::TableId;
 use mneme_proto::snapshot::{PlaceRequest, StoredFile};
-use mneme_snapshot::limits::MANIFEST_BYTES_MAX;
 use mneme_snapshot::{Manifest, StoredTable};
 
 use crate::Progress;
-use crate::limits::{
-    MANIFEST_SHARD_BYTES_MAX, SNAPSHOT_PAUSES, SNAPSHOT_ROUND_LANES_HERE_MAX,
-    SNAPSHOT_ROUND_TABLES_MAX,
-};
+use crate::limits::{SNAPSHOT_PAUSES, SNAPSHOT_ROUND_LANES_HERE_MAX, SNAPSHOT_ROUND_TABLES_MAX};
 use crate::progress::{OnProgress, report};
 use crate::snapshots::create::{attempts, base_shards};
 use crate::snapshots::lanes::RemoteLanes;
@@ -33,8 +29,6 @@ pub(super) struct Rounds<'a> {
     status: &'a ClusterStatus,
     /// The number of the next lane's files.
     next_file: u32,
-    /// The space that is left in the manifest.
-    free_bytes: usize,
     done_rows: u64,
     pub(super) taken: Vec<TableId>,
     pub(super) left_out: Vec<(TableId, LeftOut)>,
@@ -49,12 +43,6 @@ pub(super) struct Rounds<'a> {
 struct Served {
     map: TableMap,
     nodes: Vec<Node>,
-    /// The most bytes that the table adds to the manifest.
-    bytes: usize,
-}
-
-fn json_bytes(table: &StoredTable) -> usize {
-    serde_json::to_vec(table).map_or(0, |json| json.len())
 }
 
 /// Splits sorted tables into rounds of at most `most`. A tenant that fits one round is not split.
@@ -76,21 +64,13 @@ impl<'a> Rounds<'a> {
         options: &'a Snapshot,
         base: Option<Manifest>,
         status: &'a ClusterStatus,
-        takes_parts: bool,
     ) -> Self {
-        // The manifest must have room for the names of all tables that are left out.
-        let names = status.tables.iter().map(|t| t.spec.full_name().len() + 3);
         Self {
             client,
             options,
             base,
             status,
             next_file: 0,
-            free_bytes: if takes_parts {
-                usize::MAX
-            } else {
-                (MANIFEST_BYTES_MAX * 63 / 64).saturating_sub(names.sum())
-            },
             done_rows: 0,
             taken: Vec::new(),
             left_out: Vec::new(),
@@ -152,13 +132,11 @@ impl<'a> Rounds<'a> {
         let mut pauses = SNAPSHOT_PAUSES.into_iter();
         loop {
             let mut served = Vec::new();
-            let mut free_bytes = self.free_bytes;
             for table in std::mem::take(&mut round) {
                 self.show(0, progress)?;
-                match self.look_up(table, free_bytes) {
+                match self.look_up(table) {
                     Ok(None) => {}
                     Ok(Some(found)) => {
-                        free_bytes -= found.bytes;
                         served.push(found);
                         round.push(table);
                     }
@@ -192,7 +170,7 @@ impl<'a> Rounds<'a> {
         let mut outcome = Ok(());
         for with_base in [true, false] {
             self.show(0, progress)?;
-            let served = match self.look_up(table, self.free_bytes) {
+            let served = match self.look_up(table) {
                 Ok(served) => Vec::from_iter(served),
                 Err(error) => return Ok(Err(error.to_string())),
             };
@@ -211,11 +189,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// Finds the nodes that serve a table. Returns `None` for a cache.
-    fn look_up(
-        &mut self,
-        table: &TableSummary,
-        free_bytes: usize,
-    ) -> Result<Option<Served>, SnapshotError> {
+    fn look_up(&mut self, table: &TableSummary) -> Result<Option<Served>, SnapshotError> {
         let name = table.spec.full_name();
         let table = self.client.table(&name)?;
         if table.map().options.cache_layout.is_some() {
@@ -225,14 +199,7 @@ impl<'a> Rounds<'a> {
         let served = table.serving_nodes();
         table.check_restored()?;
         let (map, nodes) = served?;
-        let shards_bytes = map.spec.shards as usize * MANIFEST_SHARD_BYTES_MAX;
-        let bytes = json_bytes(&StoredTable::of(&map)) + shards_bytes;
-        if bytes > free_bytes {
-            let why = "before `mneme cluster finalize` the snapshot has no room for more shards: \
-                       take one of this table by name";
-            return Err(SnapshotError::Options(why.into()));
-        }
-        Ok(Some(Served { map, nodes, bytes }))
+        Ok(Some(Served { map, nodes }))
     }
 
     /// Decides whether the snapshot can go on after `error`, and returns its text if so. Fails
@@ -309,8 +276,6 @@ impl<'a> Rounds<'a> {
             manifest.needs.extend(written.needs);
             manifest.written_bytes += written.bytes;
         }
-        let bytes = tables.iter().map(json_bytes).sum();
-        self.free_bytes = self.free_bytes.saturating_sub(bytes);
         self.done_rows += tables.iter().map(StoredTable::rows).sum::<u64>();
         self.points += 1;
         self.taken.extend(lanes.table_ids());

@@ -10,10 +10,8 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::FutureExt;
 use mneme_host::clock;
 use mneme_proto::frame::{FrameHeader, FrameKind};
-use mneme_proto::wire4;
 use tokio::time::{timeout, timeout_at};
 
 use super::{Open, TcpConnection, TcpLink};
@@ -109,10 +107,9 @@ impl TcpConnection {
         deadline: Instant,
     ) -> Result<Answer, NetError> {
         let wire = self.link.0.quic.wire();
-        let body = match wire.request(kind, body) {
-            Ok(body) => body,
-            Err(refusal) => return Ok(Answer::refused(request, &refusal)),
-        };
+        if let Err(refusal) = wire.check(kind, &body) {
+            return Ok(Answer::refused(request, &refusal));
+        }
         let parts = request_parts(wire.version, kind, request, body, Some(deadline))?;
         let exchange = async {
             let mut sent = self.send(request, &parts).await?;
@@ -123,19 +120,8 @@ impl TcpConnection {
             .unwrap_or(Err(LATE))
     }
 
-    /// Sends a small request without blocking or using a runtime. Returns `None` if the send would
-    /// block or fails; use [`TcpConnection::call`] to get the error.
-    #[must_use]
-    pub fn send_now(mut self, kind: FrameKind, request: u64, body: Vec<Bytes>) -> Option<SentCall> {
-        let wire = self.link.0.quic.wire();
-        let body = wire.request(kind, body).ok()?;
-        let parts = request_parts(wire.version, kind, request, body, None).ok()?;
-        self.open().count_direct_call();
-        self.send(request, &parts).now_or_never()?.ok()
-    }
-
-    /// Like [`TcpConnection::send_now`] for a pull, a push or a batch, without an allocation. It
-    /// tells the node how much time is `left`. A node of an older wire gets no frame in this way.
+    /// Sends a small pull, push or batch without blocking, a runtime or an allocation. It
+    /// tells the node how much time is `left`.
     #[must_use]
     #[inline]
     pub fn send_rows<'p>(
@@ -146,7 +132,7 @@ impl TcpConnection {
     ) -> Option<SentCall> {
         let version = self.link.0.quic.version();
         let bytes: usize = body.clone().map(<[u8]>::len).sum();
-        if version <= wire4::VERSION || bytes > TCP_AT_ONCE_BYTES_MAX {
+        if bytes > TCP_AT_ONCE_BYTES_MAX {
             return None;
         }
         let mut header = FrameHeader::new(kind, request, bytes as u32);
@@ -348,9 +334,8 @@ impl SentCall {
 
     fn poll_answer(&mut self, task: Option<&mut Context<'_>>) -> Poll<Result<Answer, NetError>> {
         let request = self.owed().request;
-        let wire = self.owed().connection.link.0.quic.wire();
         let answer = Answer::from(ready!(self.poll(task, clock::now()))?);
-        Poll::Ready(Ok(answer.checked(request, wire)?))
+        Poll::Ready(Ok(answer.checked(request)?))
     }
 }
 

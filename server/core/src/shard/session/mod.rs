@@ -114,8 +114,6 @@ pub enum SequenceState {
     Ahead(u64),
 }
 
-pub use self::SequenceState as Standing;
-
 /// One session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Session {

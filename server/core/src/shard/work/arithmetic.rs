@@ -157,7 +157,7 @@ impl Work {
     /// an add. Returns false if the new state is not finite.
     #[inline]
     pub(super) fn agree(&mut self, rules: &TableRules, at: usize) -> bool {
-        if !rules.may_derive_state || rules.keeps_last_step() {
+        if !rules.may_derive_state {
             return true;
         }
         if let Some(narrow) = &rules.narrow {

@@ -281,10 +281,6 @@ impl RdmaSharing {
         }
     }
 
-    pub async fn tend(&self, tables: &Tables) {
-        self.maintain(tables).await;
-    }
-
     fn maintain_once(&self, tables: &Tables, now_ms: u64) {
         let usable = self.usable().unwrap_or_default();
         drop(self.close_where(|session| {

@@ -4,7 +4,7 @@ use std::net::Ipv6Addr;
 use std::sync::Arc;
 
 use mneme_host::sync::lock;
-use mneme_net::rdma::{Device, RdmaError, Unconnected, port_toward};
+use mneme_net::rdma::{Device, RdmaError, Unconnected};
 use mneme_net::{Certificate, FairPermit, Party};
 use mneme_proto::limits::RDMA_SESSION_PAIRS_MAX;
 use mneme_proto::rdma::{PairAddress, Purpose, RdmaResponse};
@@ -19,8 +19,8 @@ use crate::tables::Tables;
 /// The session that a client asks for.
 #[derive(Debug)]
 pub struct Wanted {
-    /// The name of the node's port; `None` for the one that fits the client's address best.
-    pub port: Option<String>,
+    /// The name of the node's port.
+    pub port: String,
     /// The addresses of the client's queue pairs.
     pub pairs: Vec<PairAddress>,
     /// How many of the first pairs the client requires. The others are optional.
@@ -131,10 +131,7 @@ impl RdmaSharing {
         let mut devices = self.usable()?;
         devices
             .retain(|device| wanted.purpose != Purpose::Frames || device.limits().takes_frames());
-        let found = match &wanted.port {
-            Some(name) => devices.iter().find(|device| device.name() == name),
-            None => port_toward(&devices, &wanted.pairs[0]).or(devices.first()),
-        };
+        let found = devices.iter().find(|device| device.name() == wanted.port);
         let why = "has no such port that is up, or it cannot receive frames";
         found.cloned().ok_or_else(|| RdmaError::Port(why.into()))
     }
