@@ -102,7 +102,7 @@ test-torch: debug
 test-redis: debug
 	scripts/test_redis $(TARGET)
 
-test-released: test-build ## Run every test that needs the clients of earlier releases (builds them from the git history; not in CI).
+test-released: test-build ## Run every test that needs the binary of the last release (builds it from the git history; not in CI).
 	MNEME_RELEASED=$$(scripts/released_binaries $(TARGET)/released); export MNEME_RELEASED; \
 	$(CARGO) test $(ALL) --test suites -- --ignored $$(grep -rh -A1 'needs released binaries' tests/suites | sed -nE 's/^ *fn (\w+).*/\1/p')
 
@@ -229,10 +229,9 @@ SOAK := PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$$(scripts/python_site $(TARGET)) u
 soak-faults: debug build ## Random faults against real processes with checking clients, for SOAK_SECONDS=1800 (as root).
 	$(SOAK) tests/soak/random_faults.py --mneme $(BUILT)/mneme $(if $(FAULTS),--faults $(FAULTS)) $(SOAK_SEED) $(SOAK_SECONDS)
 
-# The last of the released binaries is the newest.
 soak-upgrade: debug ## A rolling upgrade from the last release under pushes and pulls (as root).
 	released=$$(scripts/released_binaries $(TARGET)/released); \
-	$(SOAK) tests/soak/rolling_upgrade.py --old "$${released##*:}" --mneme $(TARGET)/debug/mneme
+	$(SOAK) tests/soak/rolling_upgrade.py --old "$$released" --mneme $(TARGET)/debug/mneme
 
 FIRST_SEED ?= 0
 COMMAND_SEEDS ?= 300

@@ -24,6 +24,9 @@ one with quantized tables, tables on disk and backups. FOLDER then holds
   shipping.json   what the commands in USE_SHIPPING answered over these files
   shipped.json    what the commands in RESTORE_SHIPPED answered in a new cluster
   labels.json     the same for REBUILD_SHIPPED
+  erasures.tar.gz a node with an incomplete table and records of erasures
+  erased.tar.gz   its files, and snapshots from before the erasures
+  erasures.json   what the commands in USE_ERASURES answered over these files
   names.json      all options, metrics with their labels, and HTTP routes
   values.yaml     the values of this checkout's Helm chart
 """
@@ -388,6 +391,39 @@ RESTORE_SHIPPED = [
 ]
 
 REBUILD_SHIPPED = ["catalogue rebuild --from catalogue.backup", "cluster show", "bundle list"]
+
+# The snapshots are older than the erasures. The catalogue keeps that of `dropped` without its table.
+MAKE_ERASURES = [
+    *[f"import {name} prices.csv --create --shards 2" for name in ("users", "dropped")],
+    *[f"snapshot create {name} --to ./older --name {name}" for name in ("users", "dropped")],
+    "table publish served --from users",
+    "table erase users served dropped --keys 2",
+    "table drop dropped",
+    # The quota slows an import down, so that it can be killed with only a part of its rows.
+    "tenant create slow --rows-per-s 1000 --admin slow/ann",
+    "cert issue ann --tenant slow --authority ../erasures/certs/authority --out ../ann",
+    "table create slow/part --kind hashed --dtype f32 --dim 16 --shards 2",
+]
+
+KILLED_IMPORT = "import slow/part twos.npy --replace --no-keys --config ../ann.toml"
+
+# These must be refused.
+KEPT_ERASURES = [
+    "pull slow/part --keys 0",
+    "snapshot restore ./older@users --replace --refuse-erased",
+    "snapshot restore ./older@dropped --refuse-erased",
+]
+
+USE_ERASURES = [
+    *KEPT_ERASURES,
+    *[f"pull {name} --keys=-4,1,2" for name in ("users", "served")],
+    *[f"table describe {name}" for name in ("users", "served")],
+    # It names `served` as a copy of the table.
+    "table erase users --keys 2",
+    "tenant set slow --rows-per-s none",
+    "import slow/part twos.npy --replace --no-keys",
+    "pull slow/part --keys 0,65535",
+]
 
 SHIPPED_FILES = {
     "prices.csv": "id,x,y\n-4,4,4\n1,1,1\n2,2,2\n",
@@ -778,6 +814,34 @@ def record_shipping(mneme: str, folder: pathlib.Path, target: pathlib.Path) -> N
             assert (answer["code"] != 0) == (answer["command"] in KEPT_SHIPPING), answer
 
 
+def record_erasures(mneme: str, folder: pathlib.Path, target: pathlib.Path) -> None:
+    (folder / "erased").mkdir()
+    (folder / "erased/prices.csv").write_text(SHIPPED_FILES["prices.csv"])
+    npy(folder / "erased/twos.npy", "f4", (65536, 16), [2] * (65536 * 16))
+    with Cluster(mneme, folder, "erasures", ONE_POOL) as cluster:
+        cluster.make(MAKE_ERASURES, within="erased")
+        catalogue = re.search("(?m)^catalogue.*", (cluster.data / "client.toml").read_text())
+        (folder / "ann.toml").write_text(f'{catalogue[0]}\nidentity = "ann"\n')
+        command = [mneme, *KILLED_IMPORT.split()]
+        with subprocess.Popen(command, cwd=folder / "erased") as importing:
+
+            def has_rows() -> bool:
+                assert importing.poll() is None, "the import has ended"
+                return bool((cluster.run("table describe slow/part")["printed"] or {}).get("rows"))
+
+            wait_until("the first rows", has_rows)
+            importing.kill()
+    cluster.remove_certificates()
+    lacking = {33, 34, 37, 38} - tags_of_records(cluster.data / "nodes/node-1")
+    assert not lacking, f"no node record has the tags {lacking}"
+    for name in "erasures", "erased":
+        pack(target / f"{name}.tar.gz", folder, name)
+    with Cluster(mneme, folder, "erasures", ONE_POOL) as cluster:
+        answers = record(target / "erasures.json", cluster, USE_ERASURES, within="erased")
+    for answer in answers:
+        assert (answer["code"] != 0) == (answer["command"] in KEPT_ERASURES), answer
+
+
 def main() -> None:
     mneme, target = str(pathlib.Path(sys.argv[1]).resolve()), pathlib.Path(sys.argv[2])
     target.mkdir(parents=True, exist_ok=True)
@@ -817,6 +881,7 @@ def main() -> None:
         record_catch_up(mneme, folder, target)
         record_parts(mneme, folder, target)
         record_shipping(mneme, folder, target)
+        record_erasures(mneme, folder, target)
     names = {"options": options(mneme), "metrics": metrics, "routes": ROUTES}
     names["shared_metrics"] = shared_metrics
     shutil.copy(pathlib.Path(__file__).parents[1] / "deploy/helm/values.yaml", target)

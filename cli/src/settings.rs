@@ -314,7 +314,7 @@ mod tests {
     /// The client's error for an unknown key lists all the keys that it accepts.
     #[test]
     fn every_key_of_a_client_is_known() {
-        let error = toml::from_str::<ClientConfig>("other = 1").unwrap_err();
+        let error = toml::from_str::<mneme_client::ClientConfig>("other = 1").unwrap_err();
         let taken: Vec<_> = error.message().split('`').skip(3).step_by(2).collect();
         assert_eq!(
             [

@@ -91,15 +91,14 @@ COREFILE = """cluster.local {{
 
 
 def build_images(podman: Podman) -> None:
-    """The chart of release 0.3.0 has the appVersion 0.2.0. Its image has today's binary, unless
-    RELEASED_BINARY names that of the release."""
+    """The image of the last release has today's binary, unless RELEASED_BINARY names its own."""
     install = f"apt-get update && apt-get install -y --no-install-recommends {PACKAGES}"
     podman.derive("kubernetes-node", f"FROM {podman.base}\nRUN {install}")
     start = f"FROM {podman.image}\n"
     podman.derive("docker.io/library/pause:1", start + 'ENTRYPOINT ["sleep", "infinity"]')
     released = [pathlib.Path(path) for path in [os.environ.get("RELEASED_BINARY")] if path]
     copies = "".join(f"COPY {path.name} /usr/local/bin/mneme" for path in released)
-    podman.derive("docker.io/library/mneme:0.2.0", start + copies, *released)
+    podman.derive("docker.io/library/mneme:0.7.0", start + copies, *released)
     run("podman", "tag", podman.image, f"docker.io/library/{podman.image}")
 
 
@@ -108,7 +107,7 @@ class Hosts(contextlib.ExitStack):
 
     def start(self, cluster: Kubernetes, podman: Podman) -> None:
         self.cluster, self.folder = cluster, cluster.folder
-        images = (f"docker.io/library/{name}" for name in (podman.image, "mneme:0.2.0", "pause:1"))
+        images = (f"docker.io/library/{name}" for name in (podman.image, "mneme:0.7.0", "pause:1"))
         run("podman", "save", "--multi-image-archive", "-o", self.folder / "images.tar", *images)
         (self.folder / "down").mkdir()
         (self.folder / "runc").write_text(RUNC)

@@ -21,8 +21,8 @@ KEYS = ",".join(str(at * ROWS // 48) for at in range(48))
 
 
 def released_chart(folder: pathlib.Path) -> pathlib.Path:
-    """The chart of release 0.3.0, from the history."""
-    run("git", "archive", "--output", folder / "chart.tar", "878ef75", "deploy/helm", cwd=ROOT)
+    """The chart of the last release, from the history."""
+    run("git", "archive", "--output", folder / "chart.tar", "2435dd2", "deploy/helm", cwd=ROOT)
     run("tar", "-xf", "chart.tar", cwd=folder)
     return folder / "deploy/helm"
 

@@ -111,7 +111,7 @@ def test_every_group_of_values_refuses_an_unknown_key() -> None:
         test_a_mistake_in_the_values_is_named(f"{group}misspelt=1", "misspelt")
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 def test_released_values_give_what_the_defaults_give(tmp_path: pathlib.Path, version: str) -> None:
     """`helm upgrade --reuse-values` uses them instead of the chart's defaults."""
     chart = shutil.copytree(CHART, tmp_path / "chart")

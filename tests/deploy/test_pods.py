@@ -247,10 +247,8 @@ def test_a_release_rolls_back_to_the_released_chart_and_forth(
     values += ",nodes.tolerations=null,members.resources=null,image.tag=null,zoneLabel=null"
     release.helm("install", released_chart(tmp_path), "--set", values).succeed()
     release.upgrade().succeed()
-    for revision, strategy in (("1", "RollingUpdate"), ("2", "OnDelete")):
+    for revision in "1", "2":
         release.helm("rollback", revision, "--wait").succeed()
-        sets = release.cluster.all("statefulsets").values()
-        assert {found["spec"]["updateStrategy"]["type"] for found in sets} == {strategy}
         wait_for("its pods", lambda: release.old("meta") == release.old("node") == [])
 
 

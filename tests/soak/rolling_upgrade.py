@@ -21,7 +21,7 @@ import numpy as np
 from rig import MEMBERS, STUCK_S, Finding, Rig, open_rig, say
 
 #: The highest cluster version of the last release.
-OLD_VERSION = 4
+OLD_VERSION = 5
 
 MUTABLE = {"on-disk": "--replicas 2", "in-memory": "--replicas 3 --durability memory"}
 ROWS = 16

@@ -79,10 +79,8 @@ node_is_needed() {
         END { print named ? named : found }' pod="$pod" address="$ip:7401" $work/nodes)
     [ -n "$node" ] || { [ "$state" != ready ] || echo "it is not in \`mneme node list\`"; return; }
     ask obstacles node stoppable "$node" && ask tables table list || return
-    # Release 0.3.0 names no tenants of obstacles.
     records '
         field["replicas"] + 0 > 1 { replicated[field["tenant"], field["name"]] }
-        field["under_replicated_shards"] + 0 { replicated["", field["name"]] }
         field["unserved_shards"] + 0 && (field["tenant"], field["table"]) in replicated {
             print "it has the last copy of shards of " field["table"] ": see `mneme status`"
             exit

@@ -465,8 +465,7 @@ class Client(Bundles, Caches):
         """`publish` for several tables, each from its source: all switch at once, or none does.
 
         Returns each table's new version. Readers learn of each table separately, so one may briefly
-        see old and new ones: a bundle avoids that. Before cluster version 4 the tables switch one
-        after the other, and a failure rolls them back.
+        see old and new ones: a bundle avoids that.
         """
         version = version_options(
             cast=cast,

@@ -1,8 +1,7 @@
 """What the package offers to programs: its names, parameters and defaults.
 
-`surface.json` records them. The record may only grow: a program that was written against an earlier
-version must keep working. `python tests/surface.py` adds what is new. Where torch is installed, it
-also records `mneme.torch` in `tests/torch/surface.json`.
+`surface.json` records those that the manual of the last release shows, and they must keep working.
+At a release, run this file with torch installed. It records `mneme.torch` in `torch/surface.json`.
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ import importlib.util
 import inspect
 import json
 import pathlib
+import re
 import types
 from collections.abc import Sequence
 from typing import Any
@@ -119,10 +119,11 @@ def _text(found: dict[str, Shape]) -> str:
 
 
 def _record(path: pathlib.Path, found: dict[str, Shape]) -> None:
-    before = json.loads(path.read_text()) if path.exists() else {}
-    if gone := differences(before, found):
-        raise SystemExit("\n".join(gone))
-    path.write_text(_text(found))
+    pages = (RECORD.parents[3] / "docs").rglob("*.md")
+    shown = {*PROTOCOLS, *(word for page in pages for word in re.findall(r"\w+", page.read_text()))}
+    path.write_text(
+        _text({k: v for k, v in found.items() if k.split(".")[-1].strip("()") in shown})
+    )
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from programs import environment
 
 ROOT = pathlib.Path(__file__).parents[3]
 
-#: Programs for release 0.1.0. They stand for those that nobody can adapt: leave them as they are.
+#: The examples of the last release. They stand for users' programs: leave them as they are.
 RELEASED = pathlib.Path(__file__).with_name("released")
 
 
@@ -23,7 +23,9 @@ def shown(document: str) -> list[str]:
     return [block.split("```")[0] for block in blocks]
 
 
-@pytest.mark.parametrize("document", ["docs/python.md", "python/README.md"])
+@pytest.mark.parametrize(
+    "document", ["docs/python.md", "python/README.md", "tests/released/0.7.0/python.md"]
+)
 def test_lines_of_the_readme_run(document: str) -> None:
     """In a process that knows nothing but the package."""
     programs = shown(document)

@@ -1,4 +1,4 @@
-"""Programs that were written against an earlier version keep working."""
+"""Programs that were written against the last release keep working."""
 
 from __future__ import annotations
 
@@ -11,8 +11,6 @@ def test_the_recorded_api_is_still_there() -> None:
     """Names, parameters and defaults: see `surface.py`."""
     record = json.loads(surface.RECORD.read_text())
     assert surface.differences(record, surface.surface()) == []
-    new = sorted(set(surface.surface()) - set(record))
-    assert not new, f"run `python tests/surface.py` to record {new}"
 
 
 def test_differences_are_found() -> None:

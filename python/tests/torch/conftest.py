@@ -55,5 +55,11 @@ def attach(cluster: mneme.Embedded) -> Callable[..., Any]:
         mneme.torch.attach(model, cluster, prefix + suffix, **options)
         return model
 
-    attach.prefix = prefix
+    def served(server: torch.nn.Module, trained: torch.nn.Module) -> Any:
+        """Attaches `server` to a bundle's version that has the rows of `trained`."""
+        mneme.torch.publish_bundle(trained, f"{prefix}-live", label="live")
+        mneme.torch.attach(server, cluster, cluster.bundle(f"{prefix}-live").current(), serve=True)
+        return server
+
+    attach.prefix, attach.served = prefix, served
     return attach

@@ -114,16 +114,17 @@ def checkpoints_are_copies_and_stay_off_the_gpu():
 
 
 def a_server_follows_its_dense_weights_to_the_gpu():
-    mneme.torch.publish(model := attach(Model(), "trained").cuda(), "gpu-live")
+    mneme.torch.publish_bundle(model := attach(Model(), "trained").cuda(), "gpu", label="live")
     with torch.device("meta"):
-        server = attach(Model(), "live", serve=True)
+        mneme.torch.attach(server := Model(), client, client.bundle("gpu").current(), serve=True)
     server.load_state_dict(mneme.torch.dense_state_dict(model), assign=True)
     assert_close(server(on_gpu(0)).cpu(), model(on_gpu(0)).cpu())
     capturing = mock.patch("torch.cuda.is_current_stream_capturing", return_value=True)
     with capturing, pytest.raises(RuntimeError, match="CUDA graph"):
         server(batch(0))
     with mneme.connect(sys.argv[1], path="tcp", deadline=60) as remote:  # so that lookups wait
-        mneme.torch.attach(server := Model().cuda(), remote, "gpu-live", serve=True)
+        version = remote.bundle("gpu").current()
+        mneme.torch.attach(server := Model().cuda(), remote, version, serve=True)
         server.load_state_dict(mneme.torch.dense_state_dict(model))
         assert_close(server(on_gpu(0)).cpu(), model(on_gpu(0)).cpu())
 

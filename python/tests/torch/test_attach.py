@@ -188,36 +188,19 @@ def test_stock_checkpoints_may_leave_the_rows_out(attach):
     assert_same(train(model, optimizer, [2]), train(plain, adagrad(plain), range(3)))
 
 
-def test_a_server_answers_as_the_training_and_a_failed_publish_changes_nothing(attach, cluster):
-    model, live = attach(Model()), f"{attach.prefix}-live"
+def test_a_server_answers_as_the_training_and_takes_no_prefix(attach):
+    model = attach(Model())
     optimizer = adagrad(model)
     with torch.device("meta"):
         server = Model()
-    with pytest.raises(mneme.NoTableError, match="publish"):
-        attach(server, "-live", serve=True)
+    with pytest.raises(ValueError, match="publish_bundle"):
+        attach(server, serve=True)
     assert server.words.weight.is_meta
-    with pytest.raises(mneme.TableStateError, match="another prefix"):
-        mneme.torch.publish(model, attach.prefix)
-    assert mneme.torch.publish(train(model, optimizer, [0]), live) == {
-        f"{live}.words": 1,
-        f"{live}.bags": 1,
-    }
-    published = copy.deepcopy(model)
-    attach(server, "-live", serve=True).load_state_dict(published.state_dict(), assign=True)
+    published = copy.deepcopy(train(model, optimizer, [0]))
+    attach.served(server, model).load_state_dict(published.state_dict(), assign=True)
     assert_close(server(all_rows(0)), model(all_rows(0)))
-
     train(model, optimizer, [1])
-    # Each publish fails at its second table.
-    cluster.table(f"{live}.bags").set(protect=True)
-    cluster.create_table(f"{live}-new.bags", "dense", 2, rows=ROWS).seal()
-    for prefix, why in (live, "protected"), (f"{live}-new", "2 x f32"):
-        with pytest.warns(UserWarning, match="dense"), pytest.raises(mneme.MnemeError, match=why):
-            mneme.torch.publish(model, prefix)
-    cluster.table(f"{live}.bags").set(protect=False)
-    cluster.drop(f"{live}-new.bags")
     assert_same(server, published)
-    assert "staged_generation" not in cluster.describe(f"{live}.words")
-    assert not [own for own in cluster.list() if own["name"].startswith(f"{live}-new")]
     with pytest.raises(AttachError, match="is served"):
         server.words.weight.data.zero_()
     with pytest.raises(mneme.TableStateError, match="does not drop"):
@@ -357,13 +340,12 @@ def test_max_norm_is_served_without_a_write(attach, caplog):
     with torch.device("meta"):
         attach(nn.Embedding(2, 2), "-meta")
     assert "normal:0:1" in caplog.text
-    mneme.torch.publish(attach(Model()), f"{attach.prefix}-live")
-    server = attach(Model(max_norm=1.0), "-live", serve=True)
+    server = attach.served(Model(max_norm=1.0), attach(Model()))
     assert_close(server(all_rows(0)), Model(max_norm=1.0)(all_rows(0)))
 
 
 def test_a_bad_argument_costs_no_rows_and_leaves_no_table(attach, cluster):
-    model, live = attach(Model()), f"{attach.prefix}-live"
+    model = attach(Model())
     for slip in ({"fesh": True}, {"fresh": True, "replicas": 3}):
         with pytest.raises((TypeError, mneme.InvalidError)):
             attach(Model(1), **slip)
@@ -374,10 +356,6 @@ def test_a_bad_argument_costs_no_rows_and_leaves_no_table(attach, cluster):
     with pytest.raises(mneme.MnemeError):
         attach(huge, "-huge")
     assert_same(attach(Model(), "-huge"), Model())
-    mneme.torch.publish(model, live)
-    del huge["b"]
-    with pytest.raises(mneme.InvalidError, match="another prefix"):
-        mneme.torch.publish(attach(huge, "-small"), live)
 
 
 def test_the_client_of_a_tenant_creates_trains_and_publishes(cluster, tmp_path):
@@ -389,8 +367,8 @@ def test_the_client_of_a_tenant_creates_trains_and_publishes(cluster, tmp_path):
         assert mneme.torch.offload(Model(), ann, "offloaded")
         for model in (Model(), Model()):
             mneme.torch.attach(model, ann, "model", fresh=True)
-        mneme.torch.publish(train(model, adagrad(model), [0]), "live")
-        mneme.torch.attach(server := Model(1), ann, "live", serve=True)
+        mneme.torch.publish_bundle(train(model, adagrad(model), [0]), "ranker", label="live")
+        mneme.torch.attach(server := Model(1), ann, ann.bundle("ranker").current(), serve=True)
         assert torch.equal(server.words.weight, model.words.weight)
 
 

@@ -14,7 +14,6 @@ import torch
 import torch.distributed.checkpoint as dcp
 from attached import ROWS, SMALL_LIMIT, Model, adagrad, assert_same, batch, reloaded, train, weights
 from mneme.torch import AttachError
-from mneme.torch.attached.attachment import Attachment
 from torch import nn, optim
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.testing import assert_close
@@ -56,10 +55,9 @@ def test_a_rare_row_moves_as_far_as_in_torch(attach, caplog, name):
     assert not caplog.text
 
 
-def test_older_clusters_and_checkpoints_keep_their_rule(attach, cluster, caplog, tmp_path):
-    with mock.patch.object(Attachment, "can_catch_up", return_value=False):
-        old = attach(Model())
-        train(old, optimizer := RULES["adam"](old), range(3))
+def test_older_checkpoints_keep_their_rule(attach, cluster, caplog, tmp_path):
+    old = attach(Model(), options={"step": "caller"})
+    train(old, optimizer := RULES["adam"](old), range(3))
     assert "more slowly" in caplog.text
     mneme.torch.save(old, tmp_path, {"optimizer": optimizer})
     train(old, optimizer, range(3, 6))
@@ -291,15 +289,6 @@ def test_a_job_with_another_optimizer_restarts_from_its_first_checkpoint(attach,
     assert optimizer.state[train(model, optimizer, [0]).words.weight]["step"] == 1
 
 
-def test_an_evaluator_gets_its_dense_weights_and_is_warned_of_newer_rows(attach, tmp_path):
-    mneme.torch.save(model := attach(Model()), tmp_path)
-    evaluator = attach(from_meta(), serve=True)
-    with pytest.warns(UserWarning, match="keeps its newest rows"):
-        mneme.torch.load(evaluator, tmp_path)
-    mneme.torch.load(evaluator, tmp_path, tables=False)
-    assert_close(evaluator(batch(0)), model(batch(0)))
-
-
 @pytest.mark.parametrize("name", ["adam", "momentum"])
 def test_hashed_ids_are_trained_resumed_and_served(attach, cluster, tmp_path, name):
     def build(suffix, **options):
@@ -330,8 +319,8 @@ def test_hashed_ids_are_trained_resumed_and_served(attach, cluster, tmp_path, na
     assert len(cluster.table(f"{attach.prefix}.0")) == len(
         torch.cat([*map(ids, range(6))]).unique()
     )
-    mneme.torch.publish(job[0], f"{attach.prefix}-live")
-    server, _ = build("-live", serve=True)
+    server = nn.Sequential(nn.EmbeddingBag(2**52, 4, device="meta"), nn.Linear(4, 1))
+    attach.served(server, job[0])
     server.load_state_dict(mneme.torch.dense_state_dict(job[0]))
     assert_close(server(ids(0)), wanted)
     for refused in job[0][0].weight.data.norm, job[0][0].weight.grad.isnan:

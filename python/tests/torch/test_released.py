@@ -124,12 +124,12 @@ def check(training, folder):
     assert_close(training.train(2), later, atol=1e-6, rtol=0)
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 def test_training_goes_on_from_a_checkpoint_of(cluster, version):
     check(Training(cluster, f"of-{version}"), RELEASED / version)
 
 
-@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0", "0.7.0"])
 def test_an_attached_model_goes_on_from_a_checkpoint_of(cluster, version):
     folder = RELEASED / version / "attached"
     # The embeddings are only in the snapshot.
@@ -137,7 +137,7 @@ def test_an_attached_model_goes_on_from_a_checkpoint_of(cluster, version):
     check(AttachedTraining(cluster, f"attached-{version}"), folder)
 
 
-@pytest.mark.parametrize("version", ["0.6.0"])
+@pytest.mark.parametrize("version", ["0.6.0", "0.7.0"])
 def test_a_model_is_served_from_a_bundle_of(cluster, version):
     folder = RELEASED / version / "bundle"
     name = f"of-{version.replace('.', '-')}"

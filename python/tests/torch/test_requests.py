@@ -542,12 +542,9 @@ def test_kept_rows_end_with_their_table(cluster, remote, monkeypatch):
     until(is_refused)
 
 
-def test_a_head_that_cannot_be_kept_warns(cluster, attach):
+def test_a_head_that_cannot_be_kept_warns(cluster):
     name, plain = published(cluster, Tied)
-    trained, following = attach(Tied()), attach(Tied(), serve=True)
-    for model in serve(Tied, cluster, name, limit=100), following:
-        with pytest.warns(UserWarning, match="each request reads the whole table"):
-            for _ in range(3):
-                model(IDS)
-    trained.items.weight.data.copy_(plain.items.weight)
-    assert_same(following(IDS).detach(), plain(IDS))
+    model = serve(Tied, cluster, name, limit=100)
+    with pytest.warns(UserWarning, match="each request reads the whole table"):
+        for _ in range(3):
+            assert_same(model(IDS), plain(IDS))

@@ -413,7 +413,6 @@ def test_the_recorded_api_is_still_there():
         surface["surface"](["mneme.torch"]),
     )
     assert surface["differences"](record, found) == []
-    assert set(found) == set(record), "run `python tests/surface.py` with torch to record new names"
 
 
 def test_the_example_trains_publishes_and_serves(cluster, monkeypatch, capfd):

@@ -62,9 +62,8 @@ def test_the_later_load_stops_the_earlier_job(cluster, other, attach, tmp_path, 
     files, table = sorted(tmp_path.rglob("*")), other.table(f"{attach.prefix}.words")
     rows = table.pull(range(24))
 
-    for publish in [mneme.torch.publish_bundle] + [mneme.torch.publish] * (kind == "attach"):
-        with pytest.raises(**STOPPED):
-            publish(model, attach.prefix + "-live")
+    with pytest.raises(**STOPPED):
+        mneme.torch.publish_bundle(model, attach.prefix + "-live")
     with pytest.raises(**STOPPED):
         mneme.torch.save(model, tmp_path)
     for own in optimizer, optimizer, adagrad(model) if kind == "attach" else optimizer:
@@ -142,20 +141,6 @@ def test_a_state_dict_does_not_hide_a_load(cluster, other, attach, tmp_path):
     watcher.state_dict()  # it does not train
 
 
-def test_a_publish_checks_the_tables_of_each_client(cluster, other, attach):
-    model = nn.ModuleList(nn.Embedding(8, 4) for _ in range(2))
-    for at, client in enumerate([cluster, other]):
-        mneme.torch.attach(model[at], client, f"{attach.prefix}-{at}", shards=2)
-    read = mneme.Client.publish_all
-
-    def reset_and_read(*arguments, **options):
-        cluster.table(f"{attach.prefix}-1.weight").reset()
-        return read(*arguments, **options)
-
-    with mock.patch.object(mneme.Client, "publish_all", reset_and_read), pytest.raises(**STOPPED):
-        mneme.torch.publish(model, attach.prefix + "-live")
-
-
 def test_a_detached_table_stops_nothing(cluster, attach):
     optimizer = adagrad(model := Model())
     for at in range(2):
@@ -190,26 +175,6 @@ def test_a_paused_job_notices_a_load_after_a_restart_of_its_node(tmp_path):
             finally:
                 first.send_signal(signal.SIGCONT)
             assert STOPPED["match"] in first.communicate("\n", 120)[1]
-
-
-def test_a_reset_between_two_tables_of_a_publish_is_noticed(cluster, other, attach):
-    model, live = train(*job(cluster, attach.prefix, "attach"), [0]), attach.prefix + "-live"
-
-    def reset_once(_, frame):
-        """A publish runs the handlers of signals between its pieces."""
-        if frame.f_code.co_name == "_publish" and any(live in own["name"] for own in other.list()):
-            signal.signal(signal.SIGALRM, signal.SIG_IGN)
-            other.table(f"{attach.prefix}.bags").reset()
-
-    before = signal.signal(signal.SIGALRM, reset_once)
-    signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
-    try:
-        with pytest.raises(mneme.InvalidError, match="reset"):
-            mneme.torch.publish(model, live)
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
-    assert not [own for own in cluster.list() if live in own["name"]]
 
 
 def test_own_resets_erasures_and_stock_checkpoints_stop_nothing(cluster, other, attach, tmp_path):

@@ -19,7 +19,6 @@ except ModuleNotFoundError as _error:
 
 from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.models import attach, detach
-from mneme.torch.attached.publishing import publish
 from mneme.torch.bundles import ModelVersion, Served, publish_bundle, serve
 from mneme.torch.checkpoint import load, save
 from mneme.torch.collection import EmbeddingBagCollection
@@ -49,7 +48,6 @@ __all__ = [
     "flush",
     "load",
     "offload",
-    "publish",
     "publish_bundle",
     "save",
     "serve",

@@ -356,7 +356,7 @@ impl Host for Answers {
 
     fn variable(&self, name: &str) -> Option<String> {
         let is_old = current().is_some_and(|machine| machine.is_old.get());
-        (is_old && name == "MNEME_TEST_CLUSTER_VERSION").then(|| "1".into())
+        (is_old && name == "MNEME_TEST_CLUSTER_VERSION").then(|| "5".into())
     }
 
     fn limit(&self, name: &str) -> Option<u64> {

@@ -58,7 +58,7 @@ pub enum Feature {
     Resets,
     /// Nodes have pools on devices that all hosts share. Clients read two tables there in place.
     SharedPools,
-    /// The cluster begins at version 1. Its servers are replaced one by one, and it is finalized.
+    /// The cluster begins at version 5. Its servers are replaced one by one, and it is finalized.
     Upgrade,
     /// The published table begins on disk, and moves between disk and memory.
     DiskTier,

@@ -61,10 +61,6 @@ class Attachment:
             return None
         return Ranks.of(self.process_group, (weight.device for weight in self.weights))
 
-    def can_catch_up(self) -> bool:
-        """Whether the cluster has optimizers with `step=catch_up`."""
-        return bool(self.client.cluster.show()["cluster_version"] >= 4)
-
     def awaits_rank_zero(self) -> bool:
         """Whether a launcher has started this process as a later rank, with no group so far."""
         names = ["RANK", "LOCAL_RANK", "NODE_RANK"] if _number("WORLD_SIZE") > 1 else []

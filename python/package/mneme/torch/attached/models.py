@@ -19,7 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from mneme.bundles import BundleVersion
 from mneme.client import Client
-from mneme.errors import InvalidError, MnemeError, NoTableError, QuotaError, TableStateError
+from mneme.errors import InvalidError, MnemeError, QuotaError, TableStateError
 from mneme.table import Table
 from mneme.torch import deferred, filling, initializers, naming
 from mneme.torch.attached import parallel, private, rules, state_dicts, steps
@@ -70,7 +70,7 @@ def attach(
     A table has its module's name after `prefix`. A new one gets the module's weights, or on the
     meta device their distribution. One that exists keeps its rows, and takes only gradients:
     `overwrite=True` lets `load_state_dict` and other writes change it, and `fresh=True` drops it
-    first. With `serve=True` no table is created or changed, and `prefix` may be a version of a
+    first. With `serve=True` no table is created or changed, and `prefix` is a version of a
     bundle. With `save_rows=False` a `state_dict` leaves the rows out.
 
     `kind`, `optimizer`, `options` and `table_options` are those of `Client.create_table`. A
@@ -86,6 +86,11 @@ def attach(
     prefix = prefix.prefix if isinstance(prefix, BundleVersion) else prefix
     if version is not None and not serve:
         raise ValueError("a bundle's version needs serve=True: to train, give its prefix")
+    if serve and version is None:
+        raise ValueError(
+            "serve=True takes a bundle's version, not a prefix: ship the model with "
+            "mneme.torch.publish_bundle, and serve it with mneme.torch.serve"
+        )
     naming.check_arguments(client, prefix, optimizer)
     if serve and (fresh or overwrite):
         raise ValueError("serve=True changes no table: leave fresh and overwrite out")
@@ -119,7 +124,7 @@ def attach(
         else:
             modules[rows := Rows(attachment, name, picked[path].weight)] = picked[path]
             rows.padding_idx = picked[path].padding_idx
-    options = rules.with_step(attachment, optimizer, options or {}) if optimizer else options
+    options = rules.with_step(optimizer, options or {}) if optimizer else options
     _move(model, attachment, modules, {**given, "options": options})
 
     _install_hooks(model)
@@ -201,9 +206,7 @@ def _move(
                 rows: undo.enter_context(_without_storage(rows, own.weight))
                 for rows, own in modules.items()
             }
-            if attachment.serve:
-                _check_published(attachment, [] if attachment.opened else list(modules))
-            elif not (attachment.awaits_rank_zero() or (ranks and ranks.rank)):
+            if not (attachment.serve or attachment.awaits_rank_zero() or (ranks and ranks.rank)):
                 _prepare_existing(attachment, list(modules), given)
                 for rows, module in modules.items():
                     wanted = rows.table_shape(rows.count) | {"seed": torch.initial_seed()}
@@ -271,15 +274,6 @@ def _described(tables: list[Rows]) -> Iterator[tuple[Rows, dict[str, Any]]]:
     for rows in tables:
         with contextlib.suppress(*filling.ABSENT):
             yield rows, rows.attachment.client.describe(rows.name)
-
-
-def _check_published(attachment: Attachment, tables: list[Rows]) -> None:
-    found = dict(_described(tables))
-    for rows in (rows for rows in tables if rows not in found or found[rows]["state"] == "loading"):
-        raise NoTableError(
-            f"there is no table '{rows.name}' to serve: check prefix, filter and grants, or call "
-            f"mneme.torch.publish(model, '{attachment.prefix}') where the model is trained"
-        )
 
 
 def _prepare_existing(attachment: Attachment, tables: list[Rows], given: dict[str, Any]) -> None:

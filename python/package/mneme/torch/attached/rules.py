@@ -16,7 +16,7 @@ from torch import optim
 from mneme.errors import LimitError, MnemeError
 from mneme.torch import fence
 from mneme.torch.attached import private
-from mneme.torch.attached.attachment import AttachError, Attachment
+from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.gradient import Sums
 from mneme.torch.attached.remote import LeftOut, OptimizerState, is_left_out
 from mneme.torch.attached.state_dicts import LAST_STEPS, after_optimizer_state_dict
@@ -43,14 +43,14 @@ class Rule(NamedTuple):
         return self.step == "catch_up"
 
 
-def with_step(attachment: Attachment, name: Any, options: Mapping[str, Any]) -> dict[str, Any]:
+def with_step(name: Any, options: Mapping[str, Any]) -> dict[str, Any]:
     """The options of a new table's optimizer, with the `step` that is nearest to torch."""
     is_adam = name in ("adam", "adamw")
     if "step" in options or not (is_adam or name == "sgd"):
         return dict(options)
     momentum = options.get("beta1", 0.9) if is_adam else options.get("momentum", 0)
     has_momentum = float(momentum) >= 0.001 and options.get("eps_form") != "torch_sparse"
-    if has_momentum and attachment.can_catch_up():
+    if has_momentum:
         return {**options, "step": "catch_up"}
     return {**options, "step": "caller"} if is_adam else dict(options)
 
@@ -185,7 +185,7 @@ def _give_rule(rows: Rows, rule: Rule) -> tuple[Rule, bool]:
         rows.reload[0]()
         rows.loaded_from, rows.source.steps = "rows", 0
     given = rows.attachment.table_options["options"] or {}
-    options = with_step(rows.attachment, rule.name, {**given, **rule.options})
+    options = with_step(rule.name, {**given, **rule.options})
     try:
         rows.table().set(optimizer=rule.name, **options)
     except LimitError:

@@ -262,7 +262,7 @@ class Rows(Store):
         if self.is_served:
             raise AttachError(
                 f"table '{self.name}' is served, so nothing changes its {what}: train under "
-                "another prefix, and call mneme.torch.publish"
+                "another prefix, and call mneme.torch.publish_bundle"
             )
         if not self.is_writable:
             remedy = "to resume from a checkpoint" if self.is_loading else "if that is meant"
