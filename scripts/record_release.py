@@ -392,7 +392,7 @@ RESTORE_SHIPPED = [
 
 REBUILD_SHIPPED = ["catalogue rebuild --from catalogue.backup", "cluster show", "bundle list"]
 
-# The snapshots are older than the erasures. The catalogue keeps that of `dropped` without its table.
+# The snapshots are older than the erasures. The catalogue remembers that of a dropped table too.
 MAKE_ERASURES = [
     *[f"import {name} prices.csv --create --shards 2" for name in ("users", "dropped")],
     *[f"snapshot create {name} --to ./older --name {name}" for name in ("users", "dropped")],

@@ -328,7 +328,7 @@ pub fn check_disjoint<'a, 'py: 'a>(
     let mut ranges: Vec<_> = arrays.map(|array| array.bytes().as_ptr_range()).collect();
     ranges.retain(|range| !range.is_empty());
     ranges.sort_unstable_by_key(|range| range.start);
-    if ranges.windows(2).any(|pair| pair[0].end > pair[1].start) {
+    if ranges.array_windows().any(|[a, b]| a.end > b.start) {
         Err(errors::invalid(py, line))
     } else {
         Ok(())

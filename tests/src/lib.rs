@@ -47,3 +47,8 @@ pub use fleet::{Fleet, Group, Trio};
 pub use folder::{connect, connect_with};
 pub use process::{Process, Signal};
 pub use wait::wait_until;
+
+/// The doc tests compile the Rust blocks of the last release's manual.
+#[cfg(doctest)]
+#[doc = include_str!("../released/0.7.0/rust.md")]
+struct ReleasedManual;

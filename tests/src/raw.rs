@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-pub use crate::tls_client::client;
+pub use crate::tls_client::{client, listener};
 
 /// Longest wait for an answer or an end.
 pub const PATIENCE: Duration = Duration::from_secs(20);

@@ -1,10 +1,10 @@
-//! TLS clients with any certificate or none, and any ALPN. The tests of `net` include this file by
+//! TLS peers with any certificate or none, and any ALPN. The tests of `net` include this file by
 //! its path, because they cannot depend on this crate.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use quinn::crypto::rustls::QuicClientConfig;
+use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
@@ -95,4 +95,19 @@ pub fn client(dir: Option<&Path>, alpn: &[u8]) -> quinn::ClientConfig {
 #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
 pub fn provider() -> CryptoProvider {
     ring::default_provider()
+}
+
+/// A server that shows the certificate of `dir` and asks for none.
+pub fn listener(dir: &Path, alpn: &[u8]) -> quinn::Endpoint {
+    let (chain, key) = pair(dir);
+    let mut config = rustls::ServerConfig::builder_with_provider(Arc::new(provider()))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("TLS 1.3 is there")
+        .with_no_client_auth()
+        .with_single_cert(chain, key)
+        .expect("a pair");
+    config.alpn_protocols = vec![alpn.to_vec()];
+    let crypto = QuicServerConfig::try_from(config).expect("AES-128 is there");
+    let config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
+    quinn::Endpoint::server(config, ([127, 0, 0, 1], 0).into()).expect("a free port")
 }

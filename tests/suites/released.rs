@@ -14,7 +14,7 @@ use mneme_tests::{Mneme, http};
 use serde_json::Value;
 use tempfile::TempDir;
 
-const NEWEST: &str = "0.6.0";
+const NEWEST: &str = "0.7.0";
 
 /// Keys whose values differ from run to run: only their types are compared.
 const VARYING: [&str; 29] = [
@@ -61,7 +61,7 @@ const SHARED: [&str; 5] = [
     "returned.json",
 ];
 
-/// The records of new clusters. Their ids are random, and their cluster version is the newest.
+/// The records of new clusters. Their ids are random.
 const NEW_CLUSTERS: [&str; 3] = ["rebuilt.json", "shipped.json", "labels.json"];
 
 /// Further keys that vary in the `SHARED` records. Any copy may be the primary after a restart,
@@ -113,9 +113,11 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
     let of_shared = SHARED.iter().any(|record| at.starts_with(record))
         && VARYING_IF_SHARED.iter().any(|end| at.ends_with(end));
     // A later release speaks later cluster versions.
-    let is_version = key == "finalizable_version" || at.ends_with(".processes.max");
+    let is_version = ["finalizable_version", "cluster_version"].contains(&key)
+        || at.ends_with(".processes.min")
+        || at.ends_with(".processes.max");
     let is_new_cluster = NEW_CLUSTERS.iter().any(|record| at.starts_with(record))
-        && ["cluster", "cluster_version", "id"].contains(&key);
+        && ["cluster", "id"].contains(&key);
     // A new table is placed by free memory, and a heartbeat may not have told of the last drop yet.
     let is_new_place = at.contains(": table create ") && at.ends_with(".placement.node");
     let varies = VARYING.contains(&key)
@@ -212,7 +214,9 @@ fn missing_metrics(recorded: &Value, text: &str) -> Vec<String> {
 #[test]
 fn options_of_releases_exist() {
     let mut commands = BTreeMap::<String, BTreeSet<String>>::new();
-    for version in ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"] {
+    for version in [
+        "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0",
+    ] {
         let options = recorded(version, "names.json")["options"].take();
         let options: BTreeMap<String, Vec<String>> = serde_json::from_value(options).unwrap();
         for (command, options) in options {
@@ -232,9 +236,25 @@ fn options_of_releases_exist() {
     assert!(missing.is_empty(), "{missing:#?}");
 }
 
+/// Starts a recorded cluster without node-2, and then again with it.
+fn start_with_a_late_node(data: TempDir, options: &[&str]) -> Fleet {
+    let (node, away) = (data.path().join("nodes/node-2"), data.path().join("away"));
+    std::fs::rename(&node, &away).unwrap();
+    let mut dev = Dev::over(data, options);
+    assert_eq!(dev.ok("cluster show")["cluster_version"], 5);
+    dev.stop_all();
+    std::fs::rename(away, node).unwrap();
+    dev.start_all();
+    dev
+}
+
 fn check_release(version: &str) {
     let options = ["--memory", "dram:256MiB"];
-    let dev = Dev::over(unpack(version, "cluster"), &options);
+    let dev = start_with_a_late_node(unpack(version, "cluster"), &options);
+    assert_eq!(dev.ok("cluster show")["cluster_version"], 5);
+    let mut files = std::fs::read_dir(dev.path("catalogue")).unwrap().flatten();
+    let has_backup = files.any(|file| file.file_name().to_string_lossy().contains(".version-"));
+    assert_eq!(has_backup, version != NEWEST);
     let names = recorded(version, "names.json");
     for route in names["routes"].as_array().expect("a list") {
         let route = route.as_str().expect("a text");
@@ -290,33 +310,84 @@ fn version_0_6_0() {
     check_release("0.6.0");
 }
 
+#[test]
+fn version_0_7_0() {
+    check_release("0.7.0");
+}
+
+/// The recorded node was killed after an import. Its catalogue knows the erasures of a table, of a
+/// copy, and of a table that was dropped since.
+#[test]
+fn incomplete_tables_and_erasures_of_version_0_7_0_stay_known() {
+    let dev = Dev::over(unpack("0.7.0", "erasures"), &["--memory", "dram:256MiB"]);
+    let found = ask_again_in(&unpack("0.7.0", "erased"), "0.7.0", "erasures.json", &dev);
+    assert!(found.is_empty(), "{found:#?}");
+}
+
+/// The other member stands for one of release 0.6.0, and only greets.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_changes_no_file_while_an_older_process_runs() {
+    let dev = tokio::task::block_in_place(Dev::start);
+    let cert = dev.path("certs/catalogue");
+    let older = mneme_tests::raw::listener(&cert, b"mneme/6");
+    let address = older.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Some(dialer) = older.accept().await {
+            let connection = dialer.await.unwrap();
+            let mut greeting = connection.open_uni().await.unwrap();
+            greeting.write_all(b"MNEM\x06\0\0\0").await.unwrap();
+            tokio::spawn(async move { (connection.closed().await, greeting) });
+        }
+    });
+    let recorded = unpack("0.6.0", "shared");
+    let data = recorded.path().join("catalogue");
+    let files = || {
+        let paths = std::fs::read_dir(&data)
+            .unwrap()
+            .flatten()
+            .map(|file| file.path());
+        BTreeMap::from_iter(paths.map(|path| (path.clone(), std::fs::read(path).unwrap())))
+    };
+    let before = files();
+    let (data, cert) = (data.display(), cert.display());
+    let line =
+        format!("meta --id 1 --listen 127.0.0.1:0 --data {data} --cert {cert} --join {address}");
+    let parts = ["version 4", "older release", "mneme cluster finalize"];
+    tokio::task::block_in_place(|| Mneme::new().refused(1, &line, &parts));
+    assert!(files() == before);
+}
+
 /// Starts a node that can hold a cache on disk, and asks the commands of a record about bundles.
-fn ask_about_bundles(data: TempDir, record: &str) {
-    let files = unpack("0.6.0", "shipped");
+fn ask_about_bundles(version: &str, data: TempDir, record: &str) {
+    let files = unpack(version, "shipped");
     let cache_dir = files.path().to_str().unwrap();
     let dev = Dev::over(data, &["--memory", "dram:256MiB", "--cache-dir", cache_dir]);
-    let found = ask_again_in(&files, "0.6.0", record, &dev);
+    let found = ask_again_in(&files, version, record, &dev);
     assert!(found.is_empty(), "{found:#?}");
 }
 
 /// I-1: the recorded node was killed with rows of `step=catch_up` in checkpoints and in a renewed
 /// log. Its tables have all options of cluster version 4.
 #[test]
-fn bundles_and_merged_and_erased_versions_of_version_0_6_0_open() {
-    ask_about_bundles(unpack("0.6.0", "shipping"), "shipping.json");
+fn bundles_and_merged_and_erased_versions_of_releases_open() {
+    for version in ["0.6.0", "0.7.0"] {
+        ask_about_bundles(version, unpack(version, "shipping"), "shipping.json");
+    }
 }
 
 /// A snapshot of all tables, a chain of snapshots, exports, and a backup of the catalogue alone.
 #[test]
-fn backups_with_bundles_of_version_0_6_0_fill_a_new_cluster() {
-    for record in ["shipped.json", "labels.json"] {
-        ask_about_bundles(TempDir::new().unwrap(), record);
+fn backups_with_bundles_of_releases_fill_a_new_cluster() {
+    for version in ["0.6.0", "0.7.0"] {
+        for record in ["shipped.json", "labels.json"] {
+            ask_about_bundles(version, TempDir::new().unwrap(), record);
+        }
     }
 }
 
-/// The releases that have catch-ups and manifests in parts. Both write the same formats.
+/// The releases that have catch-ups and manifests in parts. All write the same formats.
 fn with_catch_ups() -> &'static [&'static str] {
-    short_or_soak(&["0.5.0"][..], &["0.5.0", "0.6.0"])
+    short_or_soak(&["0.5.0"][..], &["0.5.0", "0.6.0", "0.7.0"])
 }
 
 /// I-1: the recorded nodes were killed while node-1 caught up. Their files also have tagged fields,
@@ -364,7 +435,7 @@ fn manifests_in_parts_of_releases_are_restored() {
 /// I-1: replicas, tenants, retention, a cache, a replaced table, a chain of snapshots and a delta.
 #[test]
 fn shared_clusters_of_releases() {
-    for version in ["0.3.0", "0.4.0", "0.5.0", "0.6.0"] {
+    for version in ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"] {
         let dev = Dev::over(unpack(version, "shared"), &["--memory", "dram:256MiB"]);
         let mut found = ask_again(version, "shared.json", &dev);
         let names = recorded(version, "names.json");
@@ -387,7 +458,7 @@ fn a_rollback_finds_mutable_rows_that_backups_hold_uncommitted() {
 
 #[test]
 fn quantized_tables_and_tables_on_disk_of_releases() {
-    for version in ["0.4.0", "0.5.0", "0.6.0"] {
+    for version in ["0.4.0", "0.5.0", "0.6.0", "0.7.0"] {
         let dev = Dev::over(unpack(version, "on_disk"), &["--memory", "dram:256MiB"]);
         let found = ask_again(version, "on_disk.json", &dev);
         assert!(found.is_empty(), "{version}: {found:#?}");
@@ -397,7 +468,7 @@ fn quantized_tables_and_tables_on_disk_of_releases() {
 /// A snapshot of all tables, and a backup of the catalogue alone.
 #[test]
 fn backups_of_releases_fill_a_new_cluster() {
-    for version in ["0.4.0", "0.5.0", "0.6.0"] {
+    for version in ["0.4.0", "0.5.0", "0.6.0", "0.7.0"] {
         for record in ["restored.json", "rebuilt.json"] {
             let dev = Dev::start_with(&["--nodes", "2", "--memory", "dram:256MiB"]);
             let found = ask_again(version, record, &dev);
@@ -408,7 +479,7 @@ fn backups_of_releases_fill_a_new_cluster() {
 
 #[test]
 fn devices_of_releases() {
-    for version in ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"] {
+    for version in ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"] {
         let device = unpack(version, "device");
         let pool = format!("dax:{}", device.path().join("dax").display());
         let dev = Dev::over(unpack(version, "on_device"), &["--memory", &pool]);
@@ -434,7 +505,7 @@ fn chart_values(file: &Path) -> Vec<String> {
 #[test]
 fn chart_values_of_releases_exist() {
     let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/helm");
-    let mut gone = ["0.3.0", "0.4.0", "0.5.0", "0.6.0"]
+    let mut gone = ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"]
         .map(|version| chart_values(&released(version, "values.yaml")))
         .concat();
     assert!(gone.contains(&"nodes.storage.size".to_owned()));

@@ -129,7 +129,7 @@ pub(crate) fn members(source: &InputFile) -> Result<Vec<ZipMember>, FileError> {
         return Err(malformed(format!("member '{}' occurs twice", twice.name)));
     }
     found.sort_by_key(|member| (member.header, member.end()));
-    if let Some([before, after]) = found.windows(2).find(|pair| pair[1].header < pair[0].end()) {
+    if let Some([before, after]) = found.array_windows().find(|[a, b]| b.header < a.end()) {
         let why = format!("members overlap: {}, {}", before.name, after.name);
         return Err(malformed(why));
     }

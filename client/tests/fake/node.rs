@@ -484,7 +484,6 @@ impl State {
     }
 
     pub fn control(&self, request: NodeRequest) -> NodeResponse {
-        let too_new = Refusal::Version { theirs: 3, ours: 2 };
         match request {
             NodeRequest::OpenSessions { shards, .. } => {
                 let mut next = lock(&self.next_session);
@@ -516,7 +515,6 @@ impl State {
             }
             NodeRequest::BeginLoad { .. }
             | NodeRequest::AbandonLoad { .. }
-            | NodeRequest::VoidSequence { .. }
             | NodeRequest::RefreshTable { .. }
             | NodeRequest::PoolAccess
             | NodeRequest::PoolRenew { .. }
@@ -570,6 +568,14 @@ impl State {
                 let mine = self.replicas(table, TableGeneration(0)).into_iter();
                 NodeResponse::Shards(mine.map(|r| (r.shard, r.region)).collect())
             }
+            NodeRequest::Inspect { table } => {
+                let mine = self.replicas(table, TableGeneration(0)).into_iter();
+                NodeResponse::Inspected(mneme_proto::recovery::Inspection {
+                    served: mine.map(|r| (r.shard, r.region)).collect(),
+                    is_on_disk: true,
+                    ..Default::default()
+                })
+            }
             NodeRequest::LocalAccess if self.local.get().is_some() => NodeResponse::LocalAccess {
                 socket: self.local.get().expect("it has one").name.clone(),
                 ticket: [1; 32],
@@ -581,7 +587,7 @@ impl State {
                 "local access",
                 "this node has no local socket",
             )),
-            _ => NodeResponse::Refused(too_new),
+            _ => NodeResponse::Refused(Refusal::malformed("this node lacks the request")),
         }
     }
 

@@ -3,29 +3,14 @@
 use std::assert_matches;
 use std::collections::HashSet;
 
-use mneme_client::{ClientError, Fate, PushMode, PushOptions, PushReport, PushSettings, Values};
+use mneme_client::{ClientError, Fate, PushMode, PushOptions, PushReport, Values};
 use mneme_proto::ids::Epoch;
 use mneme_proto::limits::SESSION_WINDOW;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::sums::FIRST;
 
 use crate::calls::{SENT_WITHIN_MS, add, add_within, assign, gradient, rows};
 use crate::cluster::{Cluster, lock, until};
 use crate::node::{Fault, Seen};
-
-/// A node that was rolled back to an earlier release cannot parse sums.
-#[tokio::test]
-async fn a_push_of_sums_is_sent_again_if_the_node_cannot_parse_it() {
-    let (cluster, table) = Cluster::with_table(1, 1).await;
-    assign(&table, &[1], &[1.0]).await.expect("applied");
-    cluster.nodes[0].fail([Fault::Refuse(Refusal::malformed("unknown flags"))]);
-    let mut settings = PushSettings::default();
-    settings.terms = Some(vec![FIRST].into());
-    let values = Values::F32(&[1.0]);
-    let pushed = table.push_with_settings(PushMode::Gradient, &[1], values, &settings);
-    pushed.await.expect("applied");
-    assert_eq!(cluster.nodes[0].row(1), Some(vec![0.5]));
-}
 
 /// The gradients of a repeated key make one step.
 #[tokio::test]

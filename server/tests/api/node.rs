@@ -77,13 +77,17 @@ fn pushes_are_applied_once_and_pulled() {
         .push(1, SessionId(99), 1, PushMode::Delete, &[3], &[])
         .unwrap_err();
     assert_eq!(unknown, Refusal::UnknownSession { shard: SHARD });
-    let void = NodeRequest::VoidSequence {
+    let void = NodeRequest::ResolveSequence {
         table: TABLE,
         shard: SHARD,
+        epoch: 1.into(),
         session,
         sequence: 4,
     };
-    assert_eq!(client.control(void).unwrap(), NodeResponse::Done);
+    assert_matches!(
+        client.control(void),
+        Ok(NodeResponse::Resolved { applied: false, .. })
+    );
     assert!(push(4, PushMode::Assign, &ones).is_err());
 
     let scan = |cursor, rows_max| {

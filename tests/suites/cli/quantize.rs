@@ -1,5 +1,5 @@
-//! Quantized tables on the command line and in Rust. `python/tests/core/test_quantization.py` has their
-//! files, snapshots and refusals.
+//! Quantized tables on the command line and in Rust. `python/tests/core/test_quantization.py`
+//! has their files, snapshots and refusals.
 
 use mneme_admin::Publish;
 use mneme_client::{PathChoice, Quantization};

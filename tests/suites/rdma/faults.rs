@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mneme_client::{Optimizer, PathChoice, PullOptions, PushMode, PushOptions};
 use mneme_net::limits::{RDMA_BULK_READS, RDMA_PAIR_LARGE_BLOCKS, RDMA_RECEIVE_SLOTS};
-use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
+use mneme_proto::rdma::{Purpose, RdmaResponse};
 use mneme_tests::cards::Faults;
 use mneme_tests::limits::{env_number, short_or_soak, stress_rounds};
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd, with_shards};
@@ -285,15 +285,12 @@ fn clients_that_come_and_go_leave_nothing() {
         for _ in 0..8 {
             scope.spawn(|| {
                 for turn in 0..clients / 8 {
-                    let connect = RdmaRequest::Connect {
-                        pairs: vec![PairAddress::default()],
-                        reads: (turn % 2 == 0).then_some(id),
-                    };
+                    let purpose = [Purpose::Reads(id), Purpose::Frames][turn as usize % 2];
                     match turn % 3 {
                         0 => visit().close(),
                         1 => drop(visit()),
                         _ => assert!(matches!(
-                            rig.ask("admin", connect),
+                            rig.open("admin", purpose),
                             Ok(RdmaResponse::Connected { .. })
                         )),
                     }

@@ -7,7 +7,7 @@ use mneme_client::blocking::Client;
 use mneme_client::{
     ClientError, Level, Missing, Optimizer, PathChoice, Refusal, ShardIndex, TableSpec,
 };
-use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse, Window};
+use mneme_proto::rdma::{Purpose, RdmaRequest, RdmaResponse, Window};
 use mneme_tests::cards::Faults;
 use mneme_tests::rows::{Rows, dense, with_shards};
 use mneme_tests::wait_until;
@@ -41,11 +41,7 @@ fn pull_across(
 }
 
 fn session(rig: &Rig, name: &str, of: &Rows) -> u64 {
-    let connect = RdmaRequest::Connect {
-        pairs: vec![PairAddress::default()],
-        reads: Some(of.table.id()),
-    };
-    match rig.ask(name, connect) {
+    match rig.open(name, Purpose::Reads(of.table.id())) {
         Ok(RdmaResponse::Connected { session, .. }) => session,
         other => panic!("{other:?}"),
     }

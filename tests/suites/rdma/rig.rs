@@ -10,7 +10,7 @@ use mneme_net::{Endpoint, Identity, LinkOptions, Role, init_authority, issue};
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
-use mneme_proto::rdma::{RdmaRequest, RdmaResponse};
+use mneme_proto::rdma::{PairAddress, Purpose, RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
 use mneme_server::{Node, NodeHandle, NodeOptions};
 use mneme_tests::cards::{Card, Fabric, Host, Limits, MLX5, Provider};
@@ -211,6 +211,20 @@ impl Rig {
             (FrameKind::Control, Ok(NodeResponse::Rdma(response))) => Ok(response),
             _ => Err(codec::decode(&body).expect("a refusal")),
         }
+    }
+
+    /// Asks as `name` for one queue pair on the node's first port.
+    pub fn open(&self, name: &str, purpose: Purpose) -> Result<RdmaResponse, Refusal> {
+        let RdmaResponse::Ports(mut ports) = self.ask(name, RdmaRequest::Ports)? else {
+            panic!("the node lists no ports");
+        };
+        let request = RdmaRequest::Open {
+            port: ports.remove(0).name,
+            pairs: vec![PairAddress::default()],
+            needed: 1,
+            purpose,
+        };
+        self.ask(name, request)
     }
 }
 

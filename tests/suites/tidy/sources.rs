@@ -110,12 +110,15 @@ pub fn rust_sources() -> Vec<Source> {
             continue;
         }
         let lines: Vec<&str> = source.text.lines().collect();
-        let is_module = |pair: &[&str]| {
-            let cfg = pair[0].starts_with("#[cfg(test)]") || pair[0].starts_with("#[cfg(all(test");
-            let declared = pair[1].trim_start_matches("pub(crate) ");
+        let is_module = |[mark, item]: &[&str; 2]| {
+            let cfg = mark.starts_with("#[cfg(test)]") || mark.starts_with("#[cfg(all(test");
+            let declared = item.trim_start_matches("pub(crate) ");
             cfg && declared.starts_with("mod ") && declared.ends_with('{')
         };
-        source.tests_from = lines.windows(2).position(is_module).unwrap_or(usize::MAX);
+        source.tests_from = lines
+            .array_windows()
+            .position(is_module)
+            .unwrap_or(usize::MAX);
     }
     all
 }

@@ -201,7 +201,9 @@ mod tests {
         let pause = Duration::from_millis(1);
         let turns: Vec<_> = (0..1000).map(|_| route.turn(start, pause)).collect();
         assert_eq!(turns[0], start + pause);
-        let gaps = turns.windows(2).map(|pair| pair[1] - pair[0]);
+        let gaps = turns
+            .array_windows()
+            .map(|[before, after]| *after - *before);
         assert!(gaps.min() >= Some(CATALOGUE_RETRY_GAP));
     }
 }

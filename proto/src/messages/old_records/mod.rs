@@ -1,4 +1,4 @@
-//! Decodes the table records that nodes wrote in the formats 1 and 2, whose types had other layouts.
+//! Decodes the table records that nodes wrote in formats 1 and 2, whose types had other layouts.
 
 mod format_1;
 mod format_2;

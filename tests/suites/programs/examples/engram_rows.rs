@@ -1,23 +1,17 @@
-//! Serves Engram rows: for every new token of a text the rows of its n-grams in two layers, asked
-//! for before they are needed and taken when they are.
+//! Serves Engram rows. For every new token of a text it prefetches the rows of its n-grams in two
+//! layers, and waits for them when they are needed.
 //!
 //! ```text
 //! MNEME_CONFIG=data/client.toml cargo run --release -p mneme-client --example engram_rows
 //! ```
 
-#![allow(
-    clippy::chunks_exact_to_as_chunks,
-    reason = "the program stays as it was released"
-)]
-
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientConfig, ClientError, LoadAt, LoadRows, Tokens, Vocabulary};
-use mneme_proto::engram::EngramGeometry;
-use mneme_proto::map::TableState;
-use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
+use mneme_client::{
+    ClientError, ClientSettings, Dtype, EngramGeometry, LoadAt, LoadRows, Refusal, RowSchema,
+    TableKind, TableSpec, TableState, Tokens, Vocabulary,
+};
 
 /// 256 codes and 8 scales.
 const ROW_BYTES: usize = 264;
@@ -32,13 +26,13 @@ fn main() {
 }
 
 fn run() -> Result<(), ClientError> {
-    let client = Client::connect(ClientConfig::from_env()?)?;
+    let client = Client::connect_with_settings(ClientSettings::from_env()?)?;
     let engram = open(&client)?.engram(Vocabulary::Plain)?;
     let mut text = vec![5, 9, 2];
     let mut rows = Vec::new();
     let mut took_us = Vec::with_capacity(TOKENS);
     for _ in 0..TOKENS {
-        // Where a model puts out the next token, this makes one up.
+        // A model would generate the next token here. This example makes one up.
         text.push((text[text.len() - 1] * 31 + 7) % VOCAB);
         let step = [Tokens::last(&text, 1)];
         let begun = Instant::now();
@@ -49,13 +43,15 @@ fn run() -> Result<(), ClientError> {
         took_us.push(begun.elapsed().as_secs_f64() * 1e6);
 
         let ids = engram.row_ids(&step, None)?;
-        for (id, row) in ids.iter().zip(rows.chunks_exact(ROW_BYTES)) {
+        for (id, row) in ids.iter().zip(rows.as_chunks::<ROW_BYTES>().0) {
             assert_eq!(row[..8], id.to_le_bytes(), "the row that was asked for");
         }
     }
     took_us.sort_by(f64::total_cmp);
     let at = |share: f64| took_us[(TOKENS as f64 * share) as usize];
-    let (per_token, p50, p99) = (rows.len() / ROW_BYTES, at(0.5), at(0.99));
+    let per_token = rows.len() / ROW_BYTES;
+    let p50 = at(0.5);
+    let p99 = at(0.99);
     println!("{per_token} rows a token: p50 {p50:.0} us, p99 {p99:.0} us");
     client.close();
     Ok(())
@@ -64,16 +60,7 @@ fn run() -> Result<(), ClientError> {
 /// The table of an earlier run, or a new one that is loaded and published.
 fn open(client: &Client) -> Result<Table, ClientError> {
     // As the model was configured; `mneme engram create` takes the same parameters.
-    let numbers = EngramGeometry {
-        vocab: VOCAB as u64,
-        orders: vec![2, 3, 4],
-        heads: 8,
-        sizes: vec![2000; 3],
-        layers: vec![1, 14],
-        pad: 2,
-        seed: 0,
-        vocabulary: None,
-    };
+    let numbers = EngramGeometry::new(VOCAB as u64, 8, vec![2000; 3], vec![1, 14], 2);
     let numbers = numbers.spec().map_err(Refusal::from)?;
     let rows = numbers.rows();
     let spec = TableSpec {

@@ -4,7 +4,7 @@
 //! MNEME_CONFIG=data/client.toml cargo run -p mneme-client --example pull -- TABLE KEY...
 //! ```
 
-use mneme_client::{ClientConfig, ClientError, PullOptions, blocking::Client};
+use mneme_client::{ClientError, ClientSettings, PullOptions, blocking::Client};
 
 fn main() {
     if let Err(error) = run() {
@@ -20,7 +20,7 @@ fn run() -> Result<(), ClientError> {
     if keys.is_empty() {
         keys = vec![1, 2, 3];
     }
-    let client = Client::connect(ClientConfig::from_env()?)?;
+    let client = Client::connect_with_settings(ClientSettings::from_env()?)?;
     let table = client.table(&name)?;
     let row_bytes = table.spec().row_bytes() as usize;
     let mut rows = vec![0; keys.len() * row_bytes];

@@ -7,9 +7,10 @@
 //! ```
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientConfig, ClientError, Missing, PullOptions, PushMode, PushOptions};
-use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, Initializer, Optimizer, RowSchema, TableKind, TableSpec};
+use mneme_client::{
+    ClientError, ClientSettings, Dtype, Initializer, Missing, Optimizer, PullOptions, PushMode,
+    PushOptions, Refusal, RowSchema, TableKind, TableSpec,
+};
 
 const DIM: u32 = 16;
 const KEYS: u64 = 1000;
@@ -22,7 +23,7 @@ fn main() {
 }
 
 fn run() -> Result<(), ClientError> {
-    let client = Client::connect(ClientConfig::from_env()?)?;
+    let client = Client::connect_with_settings(ClientSettings::from_env()?)?;
     let table = open(&client)?;
     let keys: Vec<u64> = (0..KEYS).collect();
     let mut rows = vec![0.0; keys.len() * DIM as usize];
@@ -56,11 +57,7 @@ fn run() -> Result<(), ClientError> {
 /// The table of an earlier run, or a new one.
 fn open(client: &Client) -> Result<Table, ClientError> {
     let spec = TableSpec {
-        optimizer: Optimizer::Adagrad {
-            lr: 0.05,
-            eps: 1e-10,
-            acc0: 0.0,
-        },
+        optimizer: Optimizer::adagrad(0.05),
         init: Initializer::Uniform {
             low: -0.1,
             high: 0.1,

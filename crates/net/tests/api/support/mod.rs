@@ -137,27 +137,12 @@ pub async fn check(link: &Link) {
 /// A plain QUIC configuration with the certificates of `identity_dir` (or none), and any ALPN.
 pub mod raw {
     use std::path::Path;
-    use std::sync::Arc;
+    
 
-    use quinn::crypto::rustls::QuicServerConfig;
+    
 
-    use crate::tls_client::pair;
-    pub use crate::tls_client::{client, provider, tls_client};
-
-    /// A server that shows the certificate of `dir` and asks for none.
-    pub fn listener(dir: &Path, alpn: &[u8]) -> quinn::Endpoint {
-        let (chain, key) = pair(dir);
-        let mut config = rustls::ServerConfig::builder_with_provider(Arc::new(provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .expect("TLS 1.3 is there")
-            .with_no_client_auth()
-            .with_single_cert(chain, key)
-            .expect("a pair");
-        config.alpn_protocols = vec![alpn.to_vec()];
-        let crypto = QuicServerConfig::try_from(config).expect("AES-128 is there");
-        let config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
-        quinn::Endpoint::server(config, super::loopback()).expect("a free port")
-    }
+    
+    pub use crate::tls_client::{client, listener, provider, tls_client};
 
     /// Like `listener`, and accepts connections but never sends a greeting.
     pub fn server(dir: &Path, alpn: &[u8]) -> quinn::Endpoint {
