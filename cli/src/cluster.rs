@@ -356,9 +356,19 @@ impl Certificates {
 
 /// Whether a file of this name belongs in a cluster's directory.
 fn is_own(name: &str) -> bool {
-    let files = ["lock", "client.toml", "client.toml.tmp", "nodes", "certs"];
+    let files = [
+        "lock",
+        "client.toml",
+        "client.toml.tmp",
+        "nodes",
+        "certs",
+        CONSOLE_TOKEN,
+    ];
     files.contains(&name) || members::number(name).is_some()
 }
+
+/// The file in the cluster's directory that holds the console's token.
+pub const CONSOLE_TOKEN: &str = "console.token";
 
 /// The settings in `client.toml`; empty before the first start.
 fn read_client_config(path: &Path) -> anyhow::Result<toml::Table> {

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import signal
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -17,7 +18,7 @@ from playwright.sync_api import Browser, Page, Route, expect, sync_playwright
 from shop import HOSTILE_ID, Shop
 from support import MNEME, Processes, get, get_json, run, wait_for
 
-WIDE, NARROW = {"width": 1280, "height": 800}, {"width": 390, "height": 800}
+WIDE, NARROW = {"width": 1280, "height": 800}, {"width": 360, "height": 800}
 expect.set_options(timeout=20_000)
 
 
@@ -185,6 +186,98 @@ def test_a_large_cluster_is_drawn_quickly(page: Page, shop: Shop) -> None:
         assert min(page.evaluate(draw) for _ in range(5)) < 300, address
         page.screenshot(path=shop.folder / f"large-{name}.png")
     page.unroute_all(behavior="ignoreErrors")
+
+
+class Dev:
+    """A `mneme dev` with a console on a port that stays, and a page that shows it."""
+
+    def __init__(self, processes: Processes, page: Page) -> None:
+        self.processes, self.page, self.data = processes, page, processes.folder / "data"
+        self.url = self.start("127.0.0.1:0")
+        page.goto(self.url)
+        expect(page.get_by_text("Nothing is wrong.")).to_be_visible()
+
+    def start(self, console: str) -> str:
+        options = ["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--console", console]
+        self.process = self.processes.start("dev", MNEME, "dev", "--data", self.data, *options)
+        return self.process.line("console ")
+
+    def mneme(self, line: str) -> str:
+        return run(MNEME, *line.split(), "--config", self.data / "client.toml")
+
+    def shows(self, address: str, *texts: str) -> None:
+        self.page.goto(f"{self.url}#/{address}")
+        for text in texts:
+            expect(self.page.locator("main")).to_contain_text(text)
+
+
+@pytest.fixture
+def dev(browser: Browser, processes: Processes) -> Iterator[Dev]:
+    with browser.new_context(viewport=WIDE) as context:
+        yield Dev(processes, context.new_page())
+
+
+def test_a_page_says_that_dev_is_down_and_returns_after_its_restart(dev: Dev) -> None:
+    dev.process.stop(signal.SIGTERM)
+    for address in "", "tables", "traffic":
+        dev.shows(address, "the cluster may be down", "mneme dev")
+        for text in "Nothing is wrong", "Failed to fetch":
+            expect(dev.page.locator("main")).not_to_contain_text(text)
+    assert dev.start(dev.url.split("/")[2]) == dev.url
+    dev.shows("", "Nothing is wrong.")
+    dev.page.reload()
+    dev.shows("", "Nothing is wrong.")
+
+
+def test_an_empty_or_drained_cluster_names_the_command_that_helps(dev: Dev) -> None:
+    dev.shows("tables", "There are no tables yet.")
+    create = dev.page.locator("main code").inner_text()
+    dev.mneme("node drain node-1")
+    dev.shows("", "mneme node undrain node-1", "Node node-1 is being drained.")
+    dev.mneme("node undrain node-1")
+    dev.shows("", "Nothing is wrong.", "Node node-1 takes shards again.")
+    dev.mneme(create.removeprefix("mneme "))
+
+
+def test_a_signed_key_is_shown_with_the_time_of_its_reading(dev: Dev) -> None:
+    dev.mneme("table create t --kind hashed --dtype f32 --dim 1 --signed-keys")
+    dev.mneme("push t --mode assign --keys=-5 --values [[0.25]]")
+    assert "-5 " in dev.mneme("table scan t")
+    dev.shows("key", "Choose")
+    dev.page.get_by_role("link", name="t", exact=True).click()
+    dev.page.get_by_role("link", name="-5").click()
+    for text in "found", "0.25", "Read at ":
+        expect(dev.page.locator("main")).to_contain_text(text)
+
+
+def test_pushes_are_charted_beside_six_busier_tables(dev: Dev) -> None:
+    dev.shows("traffic", "Rows pushed per second")
+    pushes = dev.page.locator(".card", has_text="Rows pushed per second")
+    with mneme.connect(dev.data / "client.toml", path="tcp") as client:
+        written, *read = (client.create_table(f"t{n}", dim=1) for n in range(7))
+
+        def is_charted() -> bool:
+            for table in read:
+                table.pull(range(1000))
+            written.push([1], [[1.0]], "assign")
+            return "busiest of 7" in dev.page.inner_text("main") and "t0" in pushes.inner_text()
+
+        wait_for("the pushes", is_charted, 30)
+
+
+def test_a_rollback_is_an_event_and_the_focus_stays_on_its_table(dev: Dev) -> None:
+    with mneme.connect(dev.data / "client.toml") as client:
+        for number in 1, 2:
+            with client.begin_bundle("ranker", number=number, label="live") as new:
+                client.create_table(f"{new.prefix}.users", dim=2)
+        dev.shows("", "ranker@previous names version 1.")
+        dev.mneme("bundle rollback ranker")
+        dev.shows("", "ranker@live moved from version 2 to 1.")
+        dev.shows("tables", "ranker.2.users")
+        dev.page.get_by_role("link", name="ranker.2.users").focus()
+        client.create_table("above", dim=1)
+        expect(dev.page.get_by_role("link", name="above")).to_be_visible()
+        expect(dev.page.get_by_role("link", name="ranker.2.users")).to_be_focused()
 
 
 def test_top_shows_reads_in_place_and_gives_the_terminal_back(shop: Shop, cache: None) -> None:

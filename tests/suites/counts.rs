@@ -46,6 +46,9 @@ fn counts_name_a_dead_node() {
         fleet.ok("table list")["tables"][0]["uncounted"],
         json!([name])
     );
+    let listed = fleet.mneme().ok("table list").stdout;
+    let count = format!("64 ({name} as last reported)");
+    assert!(listed.contains(&count), "{listed}");
     let report = client.table("t").unwrap().describe().unwrap();
     assert!(report.check_counted().is_err());
 }

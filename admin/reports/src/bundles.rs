@@ -69,6 +69,11 @@ struct Figures {
 }
 
 impl BundleReport {
+    /// Each label as `BUNDLE@LABEL`, with the number of its version.
+    pub fn labels(&self) -> impl Iterator<Item = (String, u64)> {
+        let named = |(label, number): (_, &u64)| (format!("{}@{label}", self.listed_name), *number);
+        self.labels.iter().map(named)
+    }
     /// The bundles that the client may read.
     ///
     /// # Errors

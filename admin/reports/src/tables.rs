@@ -36,6 +36,9 @@ pub struct TableLine {
     /// The nodes whose current rows are not included in `rows`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     uncounted: Vec<String>,
+    /// Whether `rows` is from heartbeats, and so has the last counts of the nodes in `uncounted`.
+    #[serde(skip)]
+    has_last_counts: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     shards_in_one_domain: Option<NonZeroU32>,
     bytes: u64,
@@ -60,6 +63,7 @@ impl From<&TableSummary> for TableLine {
             restoring: false,
             on_disk: false,
             uncounted: Vec::new(),
+            has_last_counts: true,
             shards_in_one_domain: None,
             kind: kind_word(&spec.kind),
             state: table.state.word(),
@@ -113,6 +117,13 @@ impl TableLine {
     fn rows_text(&self) -> String {
         match &self.uncounted[..] {
             [] => count(self.rows),
+            nodes if self.has_last_counts => {
+                format!(
+                    "{} ({} as last reported)",
+                    count(self.rows),
+                    nodes.join(", ")
+                )
+            }
             nodes => format!("{} ({} not counted)", count(self.rows), nodes.join(", ")),
         }
     }
@@ -170,12 +181,14 @@ pub(super) fn lines(
                 line.outage = Some(outage);
                 if summary.state == TableState::Mutable && line.kind == "hashed" {
                     line.rows = report.rows;
+                    line.has_last_counts = false;
                     line.uncounted = report.uncounted;
                 }
             }
             Some(Ok((None, report))) => {
                 line.rows = rows_of(&summary.spec.kind, report.rows);
                 line.bytes = report.bytes;
+                line.has_last_counts = false;
                 line.uncounted = report.uncounted;
             }
             Some(Err(ClientError::Refused(_))) | None => {}

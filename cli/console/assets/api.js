@@ -46,10 +46,13 @@ export function use(path, parameters = {}, rounds = 1) {
     get(path, parameters)
       .then(
         (data) => ({ data, error: undefined }),
-        (error) => ({ data: undefined, error: error.message }),
+        // `fetch` throws a TypeError if the console is down. The banner says so, and old data stays.
+        (error) => !(error instanceof TypeError) && { data: undefined, error: error.message },
       )
       .then((result) => {
-        Object.assign(slot, result, { isLoading: false, answered: wanted });
+        slot.isLoading = false;
+        if (!result) return;
+        Object.assign(slot, result, { answered: wanted });
         redraw();
       });
   }

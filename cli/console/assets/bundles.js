@@ -49,7 +49,9 @@ export function bundlesPage(overview, { parameters: { bundle } }) {
       h("h1", h("a", { href: link("bundles") }, "Bundles"), h("span.faint", " / "), bundle),
       loaded(found, ({ versions = [] }) => [...versions].reverse().map(version)),
     ];
-  const none = note(prose("This certificate may read no bundle. `mneme bundle publish` makes one."));
+  const { is_admin } = overview.viewer;
+  const empty = is_admin ? "There are no bundles yet." : "This certificate may read no bundle.";
+  const none = note(prose(`${empty} \`mneme bundle publish --help\` shows how to make one.`));
   const list = ({ bundles = [] }) => (bundles.length ? table(COLUMNS, bundles) : none);
   return [h("h1", "Bundles"), h("section.card", loaded(found, list))];
 }

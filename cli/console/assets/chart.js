@@ -4,7 +4,9 @@ import { redraw } from "./api.js";
 import { h } from "./dom.js";
 import { clock, duration, latency, rate } from "./format.js";
 
-const [WIDTH, HEIGHT, COLORS] = [1000, 100, 6];
+const [WIDTH, HEIGHT] = [1000, 100];
+/** The most lines of a chart. */
+export const COLORS = 6;
 const SPAN_MIN_MS = 30000;
 
 /** What a chart can show, from the values of a point of the server's history. */
@@ -20,21 +22,29 @@ export const MEASURES = {
 
 /** The time under the pointer, which all charts show. */
 let pointedMs = null;
-let colors = new Map();
+/** The colours of the names in the charts of "pulled", "pushed" and all "rows". */
+const palettes = new Map();
 
 /** Gives each name a colour, and keeps those of the names that were shown before. */
-function assignColors(names) {
-  if (names.every((name) => colors.has(name))) return;
-  colors = new Map([...colors].filter(([name]) => names.includes(name)));
+function assignColors(side, names) {
+  const colors = new Map([...(palettes.get(side) ?? [])].filter(([name]) => names.includes(name)));
   const free = [...Array(COLORS).keys()].filter((color) => ![...colors.values()].includes(color));
   names.filter((name) => !colors.has(name)).forEach((name, at) => colors.set(name, free[at]));
+  palettes.set(side, colors);
+  return colors;
 }
 
-/** One line for each series of a history. */
+/** The lines of the series that have had the most rows of the kind that `measure` is about. */
 export function linesOf(history, measure) {
-  assignColors(history.series.map(([name]) => name));
+  const side = { pull: "pulled", push: "pushed" }[measure.slice(0, 4)] ?? "rows";
+  const rows = ([, points]) => points.reduce((all, [, v]) => all + MEASURES[side].value(v), 0);
+  const busiest = history.series.toSorted((a, b) => rows(b) - rows(a)).slice(0, COLORS);
+  const colors = assignColors(
+    side,
+    busiest.map(([name]) => name),
+  );
   const line = ([name, points]) => ({ name, points, measure, color: colors.get(name) });
-  return history.series.map(line).sort((a, b) => a.color - b.color);
+  return busiest.map(line).sort((a, b) => a.color - b.color);
 }
 
 function linearScale(values) {

@@ -2,7 +2,7 @@
 
 import { forget, link, redraw, use } from "./api.js";
 import { h } from "./dom.js";
-import { count, latency, visible } from "./format.js";
+import { clock, count, latency, visible } from "./format.js";
 import { tableList } from "./tables.js";
 import {
   badge,
@@ -21,7 +21,7 @@ import {
 let draft = null;
 addEventListener("hashchange", () => (draft = null));
 
-function chooseTable(parameters) {
+function chooseTable({ viewer }, parameters) {
   const columns = [
     { title: "Table", cell: (row) => h("a.name", { href: link(`key/${row.id}`) }, row.label) },
     { title: "State", cell: tableState },
@@ -30,7 +30,7 @@ function chooseTable(parameters) {
   return [
     h("h1", "Look up a key"),
     note("Choose the key's table."),
-    tableList(columns, parameters),
+    tableList(viewer, columns, parameters),
   ];
 }
 
@@ -148,7 +148,7 @@ function paths({ place: { paths } }) {
 }
 
 export function keyPage(overview, { id, parameters }) {
-  if (!id) return chooseTable(parameters);
+  if (!id) return chooseTable(overview, parameters);
   const [about, { key }] = [use(`tables/${id}/keys`, {}, Infinity), parameters];
   const title = h(
     "h1",
@@ -158,6 +158,7 @@ export function keyPage(overview, { id, parameters }) {
   );
   if (about.error) return [title, loaded(about)];
   const found = key !== undefined && use(`tables/${id}/row`, { key }, Infinity);
-  const result = (data) => [row(data), h("div.columns", place(data), paths(data))];
+  const readAt = ({ read_ms }) => note(`Read at ${clock(read_ms)}. Look it up again to refresh it.`);
+  const result = (data) => [row(data), readAt(data), h("div.columns", place(data), paths(data))];
   return [title, form(id, key, about.data), found && loaded(found.isCurrent ? found : {}, result)];
 }

@@ -11,7 +11,7 @@ import { tablePage } from "./table.js";
 import { tablesPage } from "./tables.js";
 import { tenantsPage } from "./tenants.js";
 import { trafficPage } from "./traffic.js";
-import { note } from "./widgets.js";
+import { note, prose } from "./widgets.js";
 
 /** By the name in the address: the title and the view. The digits 1 to 7 choose one. */
 const PAGES = new Map([
@@ -25,6 +25,21 @@ const PAGES = new Map([
 ]);
 /** A sample comes every second. After this long without one the page says so. */
 const LATE_MS = 4000;
+
+/** The only problem that is known while the console does not answer. */
+const DOWN = {
+  severity: "critical",
+  what: "The console does not answer, so the cluster may be down.",
+  remedy:
+    "Start `mneme dev` again with the same `--data`, or `mneme console` if the cluster runs apart. " +
+    "`mneme status` asks the cluster itself.",
+};
+const LOCKED_OUT = {
+  severity: "critical",
+  what: "The token is no longer valid.",
+  remedy: "Open the address that the console printed when it started.",
+};
+const cutOff = () => (failure.status === 403 ? LOCKED_OUT : DOWN);
 
 const [header, main, footer] = ["header", "main", "footer"].map((tag) =>
   document.querySelector(tag),
@@ -76,9 +91,7 @@ function warning() {
   const since = overview?.answered_ms
     ? ` This is the cluster as of ${clock(overview.answered_ms)}.`
     : "";
-  if (failure?.status === 403)
-    return `The token is no longer valid. Open the address that the console printed when it started.${since}`;
-  if (failure) return `The console does not answer. The page keeps trying.${since}`;
+  if (failure) return prose(`${cutOff().what} ${cutOff().remedy}${since}`);
   return (
     overview && overview.answered_ms < overview.time_ms && `The catalogue does not answer.${since}`
   );
@@ -91,11 +104,16 @@ function draw() {
   const [title, view] = PAGES.get(name);
   document.title = `${overview?.problems.length ? `(${overview.problems.length}) ` : ""}${title} · mneme`;
   update(header, bar(name));
-  const content = overview ? view(overview, at) : note("Asking the cluster…");
+  const known = failure ? { ...overview, problems: [cutOff()] } : overview;
+  const content = overview ? view(known, at) : note("Asking the cluster…");
+  const focused = main.contains(document.activeElement) && document.activeElement.closest("a")?.hash;
   update(main, [
     h("p.banner", { role: "alert" }, warning()),
     h("div.page", { class: failure && "outdated" }, content),
   ]);
+  // Elements are reused by position, so the focused link may have become that of another row.
+  if (focused && document.activeElement.hash !== focused)
+    [...main.querySelectorAll("a")].find((a) => a.hash === focused)?.focus({ preventScroll: true });
   const about = overview?.cluster && [
     `cluster ${overview.cluster}`,
     `version ${overview.version}`,

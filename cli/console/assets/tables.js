@@ -52,13 +52,14 @@ function pager({ page, pages }) {
 }
 
 /** A filter and the matching tables, in `columns`. */
-export function tableList(columns, { filter = "", sort = "name", page, tenant }) {
+export function tableList(viewer, columns, { filter = "", sort = "name", page, tenant }) {
   const found = use("tables", { filter, sort, page, tenant });
   const oninput = (event) => choose({ filter: event.target.value || undefined, page: undefined });
+  const empty = viewer.is_admin ? "There are no tables yet." : "This certificate may read no table.";
   const none =
     filter || tenant
       ? "No table matches."
-      : "This certificate may read no table. `mneme table create` makes one.";
+      : `${empty} \`mneme table create items --kind hashed --dtype f32 --dim 4\` makes one.`;
   return h(
     "section.card",
     h(
@@ -83,5 +84,5 @@ export function tableList(columns, { filter = "", sort = "name", page, tenant })
 }
 
 export function tablesPage(overview, { parameters }) {
-  return [h("h1", "Tables"), tableList(COLUMNS, parameters)];
+  return [h("h1", "Tables"), tableList(overview.viewer, COLUMNS, parameters)];
 }

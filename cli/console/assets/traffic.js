@@ -1,7 +1,7 @@
 // Live charts of rows per second and of latency.
 
 import { use } from "./api.js";
-import { chart, linesOf } from "./chart.js";
+import { COLORS, chart, linesOf } from "./chart.js";
 import { h } from "./dom.js";
 import { bytes, listed, rate } from "./format.js";
 import { card, choice, figures, loaded, note, rateColumns, table } from "./widgets.js";
@@ -49,11 +49,8 @@ export function trafficPage(overview, { parameters }) {
       aside,
       loaded(history, (data) => chart(title, data, linesOf(data, measure))),
     );
-  const more =
-    history.data?.more > 0 &&
-    note(
-      `The charts show the ${history.data.series.length} busiest of ${history.data.series.length + history.data.more}.`,
-    );
+  const all = history.data ? history.data.series.length + history.data.more : 0;
+  const more = all > COLORS && note(`Each chart shows its ${COLORS} busiest of ${all}.`);
   return [
     h(
       "div.title",

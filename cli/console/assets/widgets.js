@@ -122,9 +122,11 @@ export function choice(label, name, options, chosen) {
 
 export const tableLink = (table) => h("a.name", { href: link(`tables/${table.id}`) }, table.label);
 
-/** A table's rows, with the nodes that the count lacks. */
-export const tableRows = ({ rows, uncounted }) =>
-  count(rows) + (uncounted.length ? ` (${uncounted.join(", ")} not counted)` : "");
+/** A table's rows, with the nodes whose count is missing or old. */
+export function tableRows({ rows, uncounted, cache }) {
+  const how = cache ? "not counted" : "as last reported";
+  return count(rows) + (uncounted.length ? ` (${uncounted.join(", ")} ${how})` : "");
+}
 
 export function tableState(table) {
   if (table.state === "lost") return badge("lost", "critical");

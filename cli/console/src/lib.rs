@@ -30,4 +30,4 @@ mod top;
 mod web;
 
 pub use top::top;
-pub use web::{Console, ConsoleError, ConsoleSettings, TlsFiles};
+pub use web::{Console, ConsoleError, ConsoleSettings, TlsFiles, keep_token};

@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::Session;
 use super::resp::DevGatewayArgs;
 use super::serve::{optional_addr, run_to_end, socket_addr, terminated};
-use crate::cluster::{Cluster, ClusterOptions};
+use crate::cluster::{CONSOLE_TOKEN, Cluster, ClusterOptions};
 use crate::limits::DEV_NODES_MAX;
 use crate::output::print_stderr;
 use crate::serving::ServingArgs;
@@ -150,6 +150,10 @@ async fn announce(
     let start = |listen| {
         let mut settings = ConsoleSettings::new(cluster.admin_config().into(), listen);
         settings.on_demand = true;
+        // With the same token, an open page returns after a restart.
+        let token = cluster.config().with_file_name(CONSOLE_TOKEN);
+        mneme_console::keep_token(&token)?;
+        settings.token_file = Some(token);
         Console::start(settings)
     };
     let running_console = console.map(start).transpose()?;

@@ -67,7 +67,10 @@ pub enum Refusal {
     )]
     TableLost { table: String },
     /// No node can hold a shard.
-    #[error("no storage node is available: start one with `mneme server`")]
+    #[error(
+        "no storage node is available: start one with `mneme server`, or run `mneme node undrain` \
+         if the running ones are drained"
+    )]
     NoNodes,
     /// This node does not serve the shard.
     #[error("this node does not serve shard {shard}")]

@@ -59,6 +59,10 @@ fn the_console_of_dev_requires_its_token_and_keeps_ids_as_text() {
     let said = dev.process().stderr();
     let url = said.lines().find_map(|line| line.strip_prefix("console "));
     let page = Page::at(url.expect(&said));
+    assert_eq!(
+        std::fs::read_to_string(dev.path("console.token")).unwrap(),
+        page.1
+    );
     let front = page.get("/?");
     assert!(front.head.contains("script-src 'self';"), "{front:?}");
     let mut head = front.head.lines();

@@ -48,6 +48,7 @@ pub(super) fn between(before: &Overview, now: &Overview) -> Vec<(Option<Severity
     of_nodes(before, now, &mut changes);
     of_moves(before, now, "have ended", &mut changes);
     of_tables(before, now, &mut changes);
+    of_bundles(before, now, &mut changes);
     of_moves(now, before, "are planned", &mut changes);
     changes.0
 }
@@ -68,6 +69,26 @@ fn of_nodes(before: &Overview, now: &Overview, changes: &mut Changes) {
     });
     changes.add(None, restarted, ["restarted"; 2]);
     changes.add(None, that(|was, _| was.is_none()), ["joined"; 2]);
+    let drained = that(|was, is| was.is_some_and(|was| !was.is_draining) && is.is_draining);
+    changes.add(None, drained, ["is being drained", "are being drained"]);
+    let undrained = that(|was, is| was.is_some_and(|was| was.is_draining) && !is.is_draining);
+    changes.add(None, undrained, ["takes shards again", "take shards again"]);
+}
+
+/// Reports each label that was set, moved or removed.
+fn of_bundles(before: &Overview, now: &Overview, changes: &mut Changes) {
+    let labels = |of: &Overview| BTreeMap::from_iter(of.bundles.iter().flat_map(|b| b.labels()));
+    let (mut earlier, later) = (labels(before), labels(now));
+    for (label, number) in later {
+        let text = match earlier.remove(&label) {
+            Some(was) if was == number => continue,
+            Some(was) => format!("{label} moved from version {was} to {number}."),
+            None => format!("{label} names version {number}."),
+        };
+        changes.0.push((None, text));
+    }
+    let removed = earlier.into_keys();
+    (changes.0).extend(removed.map(|label| (None, format!("{label} was removed."))));
 }
 
 fn of_tables(before: &Overview, now: &Overview, changes: &mut Changes) {

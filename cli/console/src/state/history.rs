@@ -1,5 +1,6 @@
 //! The rates of the last minutes, for charts. Idle series take no memory.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 use mneme_admin::reports::Rates;
@@ -87,18 +88,21 @@ impl History {
         });
     }
 
-    /// The lines of a grouping that have had the most rows.
+    /// The lines of a grouping that have pulled the most rows, and those that have pushed the most.
     pub(crate) fn chart(&self, grouping: Grouping) -> Chart {
-        let rows = |points: &VecDeque<Point>| points.iter().map(|(_, v)| v[0] + v[1]).sum::<f32>();
-        let lines = self.series.get(&grouping).into_iter().flatten();
-        let mut lines: Vec<_> = lines.map(|line| (rows(line.1), line)).collect();
-        lines.sort_by(|a, b| b.0.total_cmp(&a.0));
-        let shown = lines.iter().take(CHART_SERIES_MAX).map(|(_, line)| line);
-        let shown = shown.map(|(name, points)| (name.to_string(), Vec::from((*points).clone())));
+        let mut lines = Vec::from_iter(self.series.get(&grouping).into_iter().flatten());
+        let mut shown = BTreeMap::new();
+        for side in [0, 1] {
+            let rows = |points: &VecDeque<Point>| points.iter().map(|(_, v)| v[side]).sum::<f32>();
+            lines.sort_by_cached_key(|(_, points)| Reverse(rows(points).to_bits()));
+            shown.extend(lines.iter().take(CHART_SERIES_MAX).copied());
+        }
+        let series =
+            |(name, points): (&String, &VecDeque<_>)| (name.clone(), points.clone().into());
         Chart {
             times_ms: self.times_ms.clone().into(),
-            series: shown.collect(),
-            more: lines.len().saturating_sub(CHART_SERIES_MAX),
+            more: lines.len() - shown.len(),
+            series: shown.into_iter().map(series).collect(),
         }
     }
 }

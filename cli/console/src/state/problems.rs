@@ -106,6 +106,13 @@ fn of_catalogue(now: &Overview, seen: &Observation, found: &mut Found) {
     } else if now.nodes.is_empty() {
         let what = "The cluster has no storage node.".into();
         found.warning(what, "Start one with `mneme server`.");
+    } else if nodes(now, |node| node.state != "dead" && !node.is_draining).is_none()
+        && let Some(drained) = nodes(now, |node| node.state != "dead")
+    {
+        let what = "drained, and no other node takes new tables or copies";
+        let name = drained.argument();
+        let remedy = format!("Run `mneme node undrain {name}`, or add a node.");
+        found.warning(drained.says_with("is", "are", what), remedy);
     }
     let absent = now.members.iter().filter(|m| m.answers == Some(false));
     if let Some(absent) = Subject::new("Member", absent.map(|member| &member.name)) {

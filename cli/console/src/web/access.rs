@@ -35,7 +35,7 @@ pub(super) struct Secrets {
     is_encrypted: bool,
 }
 
-fn random() -> String {
+pub(super) fn random() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 

@@ -9,6 +9,7 @@ use mneme_proto::map::{ReplicaEntry, ReplicaRole, ShardEntry};
 use serde_json::{Value, json};
 
 use crate::limits::{EXAMPLE_KEYS, VALUES_SHOWN_MAX};
+use crate::monitor::now_ms;
 use crate::state::{Overview, table_label};
 
 /// Why a request for the details of a table or key failed.
@@ -16,7 +17,7 @@ use crate::state::{Overview, table_label};
 pub(super) enum Failure {
     #[error("there is no such page")]
     NoPage,
-    #[error("'{0}' is not a key of this table: give a whole number from 0 to 2^64 - 1")]
+    #[error("'{0}' is not a key of this table: give a whole number from -2^63 to 2^64 - 1")]
     Key(String),
     #[error(transparent)]
     Cluster(#[from] ClientError),
@@ -95,6 +96,15 @@ pub(super) fn snapshots(client: &Client, table: &Table) -> Result<Value, Failure
     Ok(json!({ "repositories": all }))
 }
 
+/// A key as the table's users write it.
+fn key_text(table: &Table, key: u64) -> String {
+    if table.map().options.signed_keys {
+        key.cast_signed().to_string()
+    } else {
+        key.to_string()
+    }
+}
+
 /// Describes the table's keys, with a few examples if the table can be scanned.
 pub(super) fn example_keys(table: &Table, overview: &Overview) -> Result<Value, Failure> {
     let spec = table.spec();
@@ -105,7 +115,7 @@ pub(super) fn example_keys(table: &Table, overview: &Overview) -> Result<Value, 
         {
             match spec.key_type {
                 KeyType::String => keys.extend(rows.ids),
-                KeyType::U64 => keys.extend(rows.keys.iter().map(u64::to_string)),
+                KeyType::U64 => keys.extend(rows.keys.iter().map(|key| key_text(table, *key))),
             }
         }
     }
@@ -121,7 +131,11 @@ pub(super) fn row(client: &Client, table: &Table, text: &str) -> Result<Value, F
     let mut values = vec![0.0; spec.schema.dim() as usize];
     let key = match spec.key_type {
         KeyType::String => string_key(text),
-        KeyType::U64 => text.trim().parse().map_err(|_| Failure::Key(text.into()))?,
+        KeyType::U64 => {
+            let signed = |_| text.trim().parse().map(i64::cast_unsigned);
+            let key = text.trim().parse().or_else(signed);
+            key.map_err(|_| Failure::Key(text.into()))?
+        }
     };
     let located = table.where_key(key)?;
     let map = table.map();
@@ -144,5 +158,7 @@ pub(super) fn row(client: &Client, table: &Table, text: &str) -> Result<Value, F
         }
     };
     answer["place"] = json!(place);
+    answer["place"]["key"] = key_text(table, key).into();
+    answer["read_ms"] = now_ms().into();
     Ok(answer)
 }

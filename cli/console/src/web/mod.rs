@@ -8,7 +8,7 @@ mod api;
 mod assets;
 mod details;
 
-use std::io;
+use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -173,6 +173,20 @@ impl Console {
     pub fn url(&self) -> &str {
         &self.url
     }
+}
+
+/// Writes a random token to `path` unless that file exists, for [`ConsoleSettings::token_file`].
+///
+/// # Errors
+/// [`ConsoleError::File`] if it cannot be written.
+pub fn keep_token(path: &Path) -> Result<(), ConsoleError> {
+    // A kill or a power cut may have left it empty.
+    if path.metadata().is_ok_and(|file| file.len() > 0) {
+        return Ok(());
+    }
+    let written = mneme_net::private::create(path)
+        .and_then(|mut file| file.write_all(access::random().as_bytes()));
+    written.map_err(|error| unusable(path, error))
 }
 
 fn read_token(path: &Path) -> Result<String, ConsoleError> {

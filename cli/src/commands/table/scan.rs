@@ -67,14 +67,16 @@ pub fn run(args: &ScanArgs, session: &Session) -> anyhow::Result<()> {
             piece.stride_bytes = spec.row_bytes() as usize;
         }
     }
+    // JSON keeps its unsigned keys.
+    let is_signed = table.map().options.signed_keys && !session.json;
     let rows = pieces.iter().flat_map(|piece| {
         let rows = piece.rows.chunks_exact(piece.stride_bytes);
         rows.enumerate().map(|(at, bytes)| ScannedRow {
-            key: piece
-                .ids
-                .get(at)
-                .cloned()
-                .unwrap_or_else(|| piece.keys[at].to_string()),
+            key: match piece.ids.get(at) {
+                Some(id) => id.clone(),
+                None if is_signed => piece.keys[at].cast_signed().to_string(),
+                None => piece.keys[at].to_string(),
+            },
             values: RowValues {
                 schema: &spec.schema,
                 bytes: &bytes[..spec.row_bytes() as usize],

@@ -137,11 +137,7 @@ pub async fn check(link: &Link) {
 /// A plain QUIC configuration with the certificates of `identity_dir` (or none), and any ALPN.
 pub mod raw {
     use std::path::Path;
-    
 
-    
-
-    
     pub use crate::tls_client::{client, listener, provider, tls_client};
 
     /// Like `listener`, and accepts connections but never sends a greeting.
