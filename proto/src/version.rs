@@ -6,6 +6,9 @@ pub const WIRE_VERSION: u16 = 8;
 /// The oldest version that peers may still speak, that of release 0.7.0.
 pub const WIRE_VERSION_MIN: u16 = 7;
 
+/// The version in the frame with which a node greets a TCP connection, before it knows the peer's.
+pub const GREETING_VERSION: u16 = 3;
+
 /// The ALPN name of [`WIRE_VERSION`].
 pub const ALPN: &[u8] = b"mneme/8";
 

@@ -156,8 +156,8 @@ FAULTS = [
     Fault(
         "node-hands-over-during-a-scan",
         "server/src/node/replication/mover.rs",
-        "let may_decline =",
-        "let may_decline = !$ON &&",
+        "if local.is_move_optional &&",
+        "if !$ON && local.is_move_optional &&",
         scenario="even_out_around_a_scan",
     ),
     Fault(

@@ -253,7 +253,7 @@ fn check_release(version: &str) {
     let dev = start_with_a_late_node(unpack(version, "cluster"), &options);
     assert_eq!(dev.ok("cluster show")["cluster_version"], 5);
     let mut files = std::fs::read_dir(dev.path("catalogue")).unwrap().flatten();
-    let has_backup = files.any(|file| file.file_name().to_string_lossy().contains(".version-"));
+    let has_backup = files.any(|file| file.file_name().to_string_lossy().contains(".revision-"));
     assert_eq!(has_backup, version != NEWEST);
     let names = recorded(version, "names.json");
     for route in names["routes"].as_array().expect("a list") {

@@ -187,8 +187,8 @@ impl Table {
 
 #[mneme_macros::blocking]
 impl Scan {
-    /// Asks for the optimizer state behind each row. A sealed table has none, and nodes of releases
-    /// up to 0.2.0 send none: see [`ScanRows::stride_bytes`].
+    /// Asks for the optimizer state behind each row. A sealed table has none:
+    /// see [`ScanRows::stride_bytes`].
     #[must_use]
     pub fn with_state(self, with_state: bool) -> Self {
         Self { with_state, ..self }

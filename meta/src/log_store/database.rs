@@ -46,7 +46,7 @@ pub(crate) const FACTS: TableDefinition<&str, &[u8]> = TableDefinition::new("fac
 pub(crate) const SNAPSHOT: TableDefinition<&str, &[u8]> = TableDefinition::new("snapshot");
 
 /// Name of the file within the data directory.
-const FILE_NAME: &str = "catalogue.redb";
+pub(super) const FILE_NAME: &str = "catalogue.redb";
 
 const FORMAT: &str = "format";
 const MEMBER: &str = "member";
@@ -185,30 +185,6 @@ impl CatalogueStore {
     #[must_use]
     pub fn exists(dir: &Path) -> bool {
         dir.join(FILE_NAME).exists()
-    }
-
-    /// Opens a copy in memory of the file in `dir`, which stays as it is.
-    pub(crate) fn copy_of(dir: &Path, member: MemberId) -> Option<Self> {
-        let bytes = std::fs::read(dir.join(FILE_NAME)).ok()?;
-        let memory = redb::backends::InMemoryBackend::new();
-        memory.set_len(bytes.len() as u64).ok()?;
-        memory.write(0, &bytes).ok()?;
-        Self::on(memory, member, DiskId(0)).ok()
-    }
-
-    /// Copies the file in `dir` to a backup that is named after its cluster version, unless an
-    /// earlier start has done so. Returns the backup's path.
-    pub(crate) fn back_up(dir: &Path, version: u32) -> std::io::Result<PathBuf> {
-        let backup = dir.join(format!("{FILE_NAME}.version-{version}"));
-        if !backup.exists() {
-            let unfinished = dir.join(format!("{FILE_NAME}.tmp"));
-            let mut copy = private::create(&unfinished)?;
-            std::io::copy(&mut std::fs::File::open(dir.join(FILE_NAME))?, &mut copy)?;
-            disk::sync_all(&copy)?;
-            std::fs::rename(unfinished, &backup)?;
-            disk::sync_folder(dir)?;
-        }
-        Ok(backup)
     }
 
     /// Opens the store of `member` in `dir`, making both if absent.

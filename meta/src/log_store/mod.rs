@@ -7,6 +7,7 @@
 
 pub mod database;
 pub mod format;
+pub(crate) mod unchanged;
 
 use std::fmt::Debug;
 use std::io;

@@ -43,7 +43,6 @@ pub enum Content {
     /// A pre-vote: asks whether the recipient would vote for the sender, whose log ends at this id.
     Election(Option<LogId<MemberId>>),
     /// Asks what is wrong with the recipient, which should have applied the log up to this index.
-    /// It is sent only to members that speak cluster version 3.
     Health(u64),
 }
 

@@ -55,6 +55,7 @@ use tokio::time::timeout_at;
 
 use crate::limits::SHUTDOWN_TIMEOUT;
 use crate::log_store::database::{CatalogueStore, StoreOpenError};
+use crate::log_store::unchanged::LockedFile;
 use crate::network::links::Links;
 use crate::raft::{MemberId, config};
 use crate::service::bootstrap::was_removed;
@@ -195,7 +196,9 @@ impl Catalogue {
             return Err(not_initialised());
         }
         let failed = |why| CatalogueOpenError::raft(&path, why);
-        old_cluster::prepare(&options).await.map_err(failed)?;
+        if let Some(file) = LockedFile::open(&path)? {
+            old_cluster::prepare(file, &options).await.map_err(failed)?;
+        }
         let store = CatalogueStore::open(&path, options.id)?;
         let released = Box::pin(store.released());
         let endpoint = Endpoint::bind(options.listen, options.identity, options.links)?;
@@ -286,7 +289,11 @@ impl Catalogue {
             Ok(())
         };
         let failed = |why| CatalogueOpenError::raft(&self.path, why);
-        ready.await.map_err(failed)?;
+        tokio::select! {
+            biased;
+            ready = ready => ready.map_err(failed)?,
+            why = self.member.until_led_by_older(&self.endpoint) => return Err(failed(why)),
+        }
         tracing::info!(
             id = self.member.id,
             addr = %self.local_addr(),

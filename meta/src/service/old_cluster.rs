@@ -6,13 +6,15 @@
 use futures::future::join_all;
 use mneme_host::clock;
 use mneme_net::catalogue::CatalogueLink;
-use mneme_net::{Endpoint, HandshakeFault, HostPort, NetError, Role};
+use mneme_net::{Endpoint, HandshakeFault, HostPort, NetError, Role, cluster_versions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::maintenance::{Maintenance, Versions};
 use mneme_proto::version::{CLUSTER_VERSION_FIRST, CLUSTER_VERSIONS, WIRE_VERSION};
 
-use crate::limits::{OLD_PROCESS_WAIT, SEEDS_WAIT};
-use crate::log_store::database::CatalogueStore;
+use tokio::time::sleep;
+
+use crate::limits::{OFFER_INTERVAL, OLD_PROCESS_WAIT, SEEDS_WAIT};
+use crate::log_store::unchanged::LockedFile;
 use crate::service::CatalogueOptions;
 use crate::service::member::{Declined, Member};
 use crate::state::State;
@@ -47,10 +49,10 @@ pub(super) async fn version_of(catalogue: &CatalogueLink) -> Option<u32> {
 ///
 /// # Errors
 /// A message if a process of an older release runs, or if the backup cannot be written.
-pub(super) async fn prepare(options: &CatalogueOptions) -> Result<(), String> {
+pub(super) async fn prepare(file: LockedFile, options: &CatalogueOptions) -> Result<(), String> {
     // A file that cannot be read is reported when it is opened for use.
-    let copy = CatalogueStore::copy_of(&options.data, options.id);
-    let stored = copy.and_then(|copy| StateMachine::replay(copy).ok());
+    let replay = |store| StateMachine::replay(&store, |state| !is_current(state)).ok();
+    let stored = file.read(options.id).and_then(replay);
     let Some((state, membership)) = stored.filter(|(state, _)| is_old(state)) else {
         return Ok(());
     };
@@ -78,7 +80,7 @@ pub(super) async fn prepare(options: &CatalogueOptions) -> Result<(), String> {
              you start this release"
         ));
     }
-    let backup = CatalogueStore::back_up(&options.data, version);
+    let backup = file.back_up(state.revision());
     let backup = backup.map_err(|error| format!("its backup cannot be written: {error}"))?;
     tracing::warn!(
         "the cluster version will rise from {version} to {OLDEST}, which cannot be undone: \
@@ -104,6 +106,22 @@ async fn older_process(endpoint: &Endpoint, at: &HostPort, role: Role) -> Option
 }
 
 impl Member {
+    /// Returns with a message once this member follows a leader that serves at an old version. Only
+    /// an older release does that. It was missed at the start if it did not answer then.
+    pub(super) async fn until_led_by_older(&self, endpoint: &Endpoint) -> String {
+        loop {
+            sleep(OFFER_INTERVAL).await;
+            let leader = self.group.leader().filter(|(id, _)| *id != self.id);
+            if let Some(at) = leader.and_then(|(_, at)| at.parse().ok())
+                && self.view.read(is_old)
+                && let Some(version) =
+                    version_of(&CatalogueLink::new(endpoint.clone(), vec![at])).await
+                && let Err(why) = cluster_versions().check("this member", version)
+            {
+                return why;
+            }
+        }
+    }
     /// Raises an old cluster to the oldest version that this release speaks, in commands that
     /// release 0.7.0 can apply too. Nodes need not run: their next process speaks that version, or
     /// is turned away.

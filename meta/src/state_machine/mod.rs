@@ -57,18 +57,28 @@ impl StateMachine {
         })
     }
 
-    /// The state and the members that result from the snapshot and the whole log of `store`, even
-    /// from entries that are not known to be committed.
-    pub(crate) fn replay(store: CatalogueStore) -> Result<(State, Membership), StoreError> {
+    /// Applies the log of `store` to its snapshot while `goes_on`, even entries that are not known
+    /// to be committed. Returns the state and the members.
+    pub(crate) fn replay(
+        store: &CatalogueStore,
+        goes_on: fn(&State) -> bool,
+    ) -> Result<(State, openraft::Membership<MemberId, MemberNode>), StoreError> {
         let log = store.database().begin_read()?.open_table(LOG)?;
-        let mut machine = Self::open(store)?;
-        let mut state = machine.view.read(State::clone);
-        let first = machine.applied.map_or(0, |applied| applied.index + 1);
-        for found in log.range(first..)? {
-            let entry = format::decode("a log entry", found?.1.value())?;
-            machine.apply_entry(&mut state, entry);
+        let mut state: State = store.read(SNAPSHOT, STATE)?.unwrap_or_default();
+        let meta: Meta = store.read(SNAPSHOT, META)?.unwrap_or_default();
+        let mut members = meta.last_membership.membership().clone();
+        for found in log.range(meta.last_log_id.map_or(0, |last| last.index + 1)..)? {
+            if !goes_on(&state) {
+                break;
+            }
+            let entry: Entry<TypeConfig> = format::decode("a log entry", found?.1.value())?;
+            match entry.payload {
+                EntryPayload::Blank => {}
+                EntryPayload::Normal(command) => drop(state.apply(command)),
+                EntryPayload::Membership(changed) => members = changed,
+            }
         }
-        Ok((state, machine.membership))
+        Ok((state, members))
     }
 
     /// A reader of the state.

@@ -25,7 +25,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use crate::ids::Revision;
 use crate::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX, MAX_STALENESS};
 use crate::string_ids::IdList;
-use crate::version::{WIRE_VERSION, WIRE_VERSION_MIN};
+use crate::version::{GREETING_VERSION, WIRE_VERSION, WIRE_VERSION_MIN};
 
 /// First bytes of every frame.
 pub const FRAME_MAGIC: [u8; 4] = *b"MNEM";
@@ -185,7 +185,7 @@ impl FrameHeader {
             return Err(FrameError::Magic(header.magic));
         }
         let theirs = header.version.get();
-        if !(WIRE_VERSION_MIN..=WIRE_VERSION).contains(&theirs) {
+        if !matches!(theirs, GREETING_VERSION | WIRE_VERSION_MIN..=WIRE_VERSION) {
             return Err(FrameError::Version {
                 theirs,
                 ours: WIRE_VERSION,

@@ -12,7 +12,7 @@ use crate::tenant::TENANT_DEFAULT;
 
 /// One view, at one node.
 ///
-/// Wire version 3 has no fields for the tenants. For a newer client, a node prefixes `table` and
+/// The message has no fields for the tenants. A node prefixes `table` and
 /// `principal` with `TENANT/`, and the client calls [`ViewHolder::split_names`].
 #[derive(
     Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
@@ -33,11 +33,10 @@ pub struct ViewHolder {
     pub bytes: u64,
     /// Whether the node has released any of these shards, so that only views keep them in memory.
     pub is_retired: bool,
-    /// The table's tenant. `None` if the node is of release 0.3.0.
+    /// The table's tenant.
     #[rkyv(with = rkyv::with::Skip)]
     pub tenant: Option<String>,
-    /// The tenant of the holder: `default` unless its certificate names one. `None` if the node is
-    /// of release 0.3.0.
+    /// The tenant of the holder: `default` unless its certificate names one.
     #[rkyv(with = rkyv::with::Skip)]
     pub principal_tenant: Option<String>,
 }

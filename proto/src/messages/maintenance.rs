@@ -139,7 +139,7 @@ pub struct MoveGroup {
     pub bytes_left: u64,
     /// Why the moves cannot begin, unless they only wait for the limits on copying.
     pub waits_for: Option<String>,
-    /// The table's tenant; `None` from a catalogue of release 0.3.0. It is sent as a prefix of
+    /// The table's tenant. It is sent as a prefix of
     /// `table`, because a released message cannot gain a field.
     #[rkyv(with = rkyv::with::Skip)]
     #[serde(skip_serializing_if = "Option::is_none")]

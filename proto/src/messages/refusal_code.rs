@@ -1,7 +1,7 @@
 //! Codes of refusals: the causes that a peer acts on, and that a refusal's variant does not show.
 //!
 //! A code crosses the wire as a number in a tagged field, so a peer may word its refusals as it
-//! likes. Peers of wire 4 and older have no numbers, and match the phrases in this file.
+//! likes.
 //!
 //! Programs build and match the variants of [`Refusal`], which therefore cannot gain a field.
 //! Within a process the phrase stands for the code: decoding adds it to a text that lacks it. No
@@ -127,8 +127,6 @@ where
 
 #[cfg(test)]
 mod tests {
-    use rkyv::rancor::Error;
-
     use super::*;
     use crate::codec;
     use crate::tags::Section;
@@ -150,27 +148,6 @@ mod tests {
             let has_code = Vec::from_iter(read.iter().map(|refusal| refusal.has_code(code)));
             assert_eq!(has_code, [false, false, true], "{read:?}");
             assert!(read[2].to_string().contains("other words"));
-        }
-    }
-
-    #[test]
-    fn older_peers_send_and_get_the_phrases() {
-        let released = [
-            "out of service",
-            "the catalogue is not founded yet",
-            "no other copy has replaced it",
-            "take the snapshot again",
-            "while pushes were waiting for it",
-            "the node has restarted, or has not heard of this client for too long",
-            " is damaged: ",
-        ];
-        for ((code, tag, _), phrase) in PHRASES.into_iter().zip(released) {
-            let refusal = refusal(tag, phrase);
-            let theirs = rkyv::to_bytes::<Error>(&refusal).unwrap();
-            assert!(Refusal::from_bytes(&theirs).unwrap().has_code(code));
-            let ours = codec::encode(&refusal);
-            assert_eq!(rkyv::from_bytes::<Refusal, Error>(&ours).unwrap(), refusal);
-            assert_eq!(Refusal::from_bytes(&ours), Ok(refusal));
         }
     }
 

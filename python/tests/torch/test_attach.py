@@ -188,7 +188,7 @@ def test_stock_checkpoints_may_leave_the_rows_out(attach):
     assert_same(train(model, optimizer, [2]), train(plain, adagrad(plain), range(3)))
 
 
-def test_a_server_answers_as_the_training_and_takes_no_prefix(attach):
+def test_a_server_answers_as_the_training_and_takes_no_prefix(attach, cluster):
     model = attach(Model())
     optimizer = adagrad(model)
     with torch.device("meta"):
@@ -203,8 +203,9 @@ def test_a_server_answers_as_the_training_and_takes_no_prefix(attach):
     assert_same(server, published)
     with pytest.raises(AttachError, match="is served"):
         server.words.weight.data.zero_()
+    cluster.publish(f"{attach.prefix}-sealed.words", f"{attach.prefix}.words")
     with pytest.raises(mneme.TableStateError, match="does not drop"):
-        attach(Model(), "-live", fresh=True)
+        attach(Model(), "-sealed", fresh=True)
 
 
 def test_bad_arguments_leave_the_model_as_it_was(attach, monkeypatch):

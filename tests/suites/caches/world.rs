@@ -101,7 +101,6 @@ fn empty(shard: usize, geometry: CacheGeometry, generation: Generation) -> (Dire
 }
 
 impl World {
-    /// An odd seed's node speaks wire 3.
     pub fn new(seed: u64, has_disk: bool, mistake: Option<Mistake>) -> Rc<Self> {
         let geometry = GEOMETRY.with_disk(u64::from(has_disk) * GEOMETRY.bytes() * 5 / 4);
         let shard = |shard| {

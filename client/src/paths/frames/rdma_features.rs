@@ -157,9 +157,11 @@ impl Tester<'_> {
     async fn echo(&self, bytes: usize) -> Outcome {
         let rail: Rail<FramePair> = self.open(Adapter::frame_pairs, Purpose::Frames).await?;
         let body = Bytes::from_iter(ECHO.iter().copied().chain((0..bytes).map(test_byte)));
+        let link = self.to.link(0, soon()).await;
+        let version = link.map_err(|fault| fault.to_string())?.version();
         let answer = rail
             .pair()
-            .call(FrameKind::Control, 1, vec![body.clone()], soon())
+            .call_in(version, FrameKind::Control, 1, vec![body.clone()], soon())
             .await;
         rail.close(self.to).await;
         let answer = answer.map_err(|error| error.to_string())?;

@@ -46,9 +46,9 @@ pub struct RdmaPortTest {
     pub gbits: Option<f64>,
     /// Why a figure is missing.
     pub fault: Option<String>,
-    /// The traffic class that both ends send in. A node of release 0.6.0 or older does not tell.
+    /// The traffic class that both ends send in.
     pub traffic_class: Option<u8>,
-    /// The service level that both ends send with, likewise.
+    /// The service level that both ends send with.
     pub service_level: Option<u8>,
     /// The features that were tried, if the measurements succeeded.
     pub features: Vec<RdmaFeatureTest>,

@@ -30,7 +30,7 @@
 //!
 //! Regions outlive releases, in pools on disk and in sealed files. A new field replaces zeros, and
 //! its value 0 must mean the previous behaviour. Any other change needs a new layout version and a
-//! reader for the old one; older clients then pull by frames (`proto/src/released/mod.rs`).
+//! reader for the old one; older clients then pull by frames.
 
 use std::mem::offset_of;
 use std::sync::Mutex;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use mneme_host::clock;
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::WIRE_VERSION_MIN;
+use mneme_proto::version::GREETING_VERSION;
 use tokio::task::unconstrained;
 use tokio::time::{Sleep, sleep};
 
@@ -189,8 +189,7 @@ impl TcpArrival {
             id: 0,
             time_left: None,
             begun: None,
-            // The greeting has the oldest version that uses TCP, which every dialer reads.
-            version: WIRE_VERSION_MIN,
+            version: GREETING_VERSION,
             timer: Timer {
                 sleep: Box::pin(sleep(TCP_IDLE_TIMEOUT)),
                 wakes: None,
@@ -448,7 +447,7 @@ impl TcpRequests {
 /// Sends a refusal in place of the greeting. The connection is closed next, so errors are ignored.
 pub(super) async fn refuse_stranger(stream: &mut FrameStream, refusal: &Refusal) {
     let body = vec![refusal.to_bytes()];
-    if let Ok(parts) = frame_parts(WIRE_VERSION_MIN, FrameKind::Refused, 0, body) {
+    if let Ok(parts) = frame_parts(GREETING_VERSION, FrameKind::Refused, 0, body) {
         let _ = stream.send(&parts).await;
     }
 }

@@ -175,6 +175,13 @@ fn as_released(mut frames: &[u8], version: u16) -> Vec<u8> {
     released
 }
 
+/// A node of release 0.7.0 greets a TCP connection with these bytes.
+#[test]
+fn the_greeting_over_tcp_is_read() {
+    let greeting = [&b"MNEM\x03\0\x06\0"[..], &[0; FRAME_HEADER_BYTES - 8]].concat();
+    assert_eq!(parse(&greeting).1, FrameKind::Control);
+}
+
 #[test]
 fn frames() {
     let pull = frames::pull();

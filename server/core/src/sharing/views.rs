@@ -385,8 +385,7 @@ impl SharedRegions {
         of_table.for_each(change);
     }
 
-    /// The views of the tables that `is_wanted`. `with_tenants` puts the tenants before the
-    /// names of table and principal, which clients of wire 3 do not expect.
+    /// The views of the tables that `is_wanted`.
     pub(crate) fn view_holders(&self, is_wanted: impl Fn(&Table) -> bool) -> Vec<ViewHolder> {
         let views = lock(&self.views.0);
         let wanted = views.values().filter(|view| is_wanted(&view.table));

@@ -95,6 +95,13 @@ impl CatalogueConnection {
                 self.stop
                     .request(older_catalogue(root, revision, assigned).into());
             }
+            // The catalogue refuses such a node itself, unless it cannot record its versions.
+            Ok(CatalogueResponse::Alive { version, .. })
+                if let Err(why) = cluster_versions().check("this node", version) =>
+            {
+                let refusal = Refusal::conflict("the cluster version", why);
+                self.stop.request(NodeError::Refused(refusal));
+            }
             Ok(CatalogueResponse::Alive {
                 revision,
                 term,

@@ -53,7 +53,7 @@ pub struct Machine {
     pub is_paused: Cell<bool>,
     /// With a finite processor, how long the process stands still for the work that it has done.
     pub busy_for: Cell<Option<Duration>>,
-    /// Whether its process speaks only cluster version 1.
+    /// Whether its process speaks only cluster version 5.
     pub is_old: Cell<bool>,
     /// Whether its directory is a wrong one or has a damaged file.
     pub has_wrong_files: Cell<bool>,
