@@ -47,7 +47,7 @@ fn counts_name_a_dead_node() {
         json!([name])
     );
     let listed = fleet.mneme().ok("table list").stdout;
-    let count = format!("64 ({name} as last reported)");
+    let count = format!("64 ({} as last reported)", name.as_str().unwrap());
     assert!(listed.contains(&count), "{listed}");
     let report = client.table("t").unwrap().describe().unwrap();
     assert!(report.check_counted().is_err());

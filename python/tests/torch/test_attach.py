@@ -203,7 +203,7 @@ def test_a_server_answers_as_the_training_and_takes_no_prefix(attach, cluster):
     assert_same(server, published)
     with pytest.raises(AttachError, match="is served"):
         server.words.weight.data.zero_()
-    cluster.publish(f"{attach.prefix}-sealed.words", f"{attach.prefix}.words")
+    cluster.publish(f"{attach.prefix}-sealed.words", source=f"{attach.prefix}.words")
     with pytest.raises(mneme.TableStateError, match="does not drop"):
         attach(Model(), "-sealed", fresh=True)
 

@@ -56,7 +56,7 @@ def test_a_rare_row_moves_as_far_as_in_torch(attach, caplog, name):
 
 
 def test_older_checkpoints_keep_their_rule(attach, cluster, caplog, tmp_path):
-    old = attach(Model(), options={"step": "caller"})
+    old = attach(Model(), optimizer="adam", options={"step": "caller"})
     train(old, optimizer := RULES["adam"](old), range(3))
     assert "more slowly" in caplog.text
     mneme.torch.save(old, tmp_path, {"optimizer": optimizer})
