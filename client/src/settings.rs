@@ -215,6 +215,10 @@ pub struct PushSettings {
     pub options: PushOptions,
     /// The learning rate of this gradient, in place of the table's.
     pub lr: Option<f64>,
+    /// The [last reset](crate::Table::last_reset) that the caller knows of. If the table has been
+    /// reset or restored since, the nodes refuse the push with [`crate::Refusal::Fenced`]. Nodes of
+    /// release 0.7.0 do not check it.
+    pub fence: Option<u64>,
     /// For a restore: each row and its state are followed by the row's age and count.
     #[doc(hidden)]
     pub with_usage: bool,
@@ -229,6 +233,13 @@ impl PushSettings {
     #[must_use]
     pub const fn with_lr(mut self, lr: Option<f64>) -> Self {
         self.lr = lr;
+        self
+    }
+
+    /// Sets the last reset that this push may follow.
+    #[must_use]
+    pub const fn with_fence(mut self, last_reset: Option<u64>) -> Self {
+        self.fence = last_reset;
         self
     }
 }

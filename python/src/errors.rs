@@ -158,6 +158,7 @@ fn classify_refusal(refusal: &Refusal, attributes: &Bound<'_, PyDict>) -> PyResu
         Refusal::UnknownTable { .. } | Refusal::UnknownBundle { .. } => "NoTableError",
         Refusal::TableExists { .. } => "TableExistsError",
         Refusal::TableState { .. } | Refusal::TableLost { .. } => "TableStateError",
+        Refusal::Fenced { .. } => "FencedError",
         Refusal::RowOutOfRange { row, rows } => {
             attributes.set_item("key", row)?;
             attributes.set_item("limit", rows)?;

@@ -76,7 +76,7 @@ impl<'py> Push<'py> {
             let opened = table.get().opened(py)?;
             let mut keys = Keys::NONE;
             let mut shape = keys.read(&given, opened.key_type)?;
-            let mut settings = push_settings(step, lr, left);
+            let mut settings = push_settings(step, lr, left).with_fence(table.get().fence);
             if let Some(Ok(bags)) = values.as_ref().map(Bound::cast_exact::<BagGradients>) {
                 let bags = bags.get();
                 settings.terms = Some(Arc::clone(&bags.terms));

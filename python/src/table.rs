@@ -68,6 +68,9 @@ pub struct Table {
     opened: Mutex<Option<Arc<Opened>>>,
     /// See `max_staleness`.
     pub bound: Option<Duration>,
+    /// The last reset that its pushes may follow: see `mneme.Table.fenced`.
+    #[pyo3(get, name = "_fence")]
+    pub fence: Option<u64>,
 }
 
 /// The table as this process has opened it.
@@ -419,6 +422,7 @@ impl Table {
         now: bool,
         max_staleness: Option<f64>,
         like: Option<&Self>,
+        fence: Option<u64>,
     ) -> PyResult<Self> {
         let bound = max_staleness.map(|seconds| {
             Duration::try_from_secs_f64(seconds).map_err(|_| {
@@ -443,6 +447,7 @@ impl Table {
             name,
             opened,
             bound: max_staleness,
+            fence,
         })
     }
 
@@ -657,6 +662,7 @@ impl Table {
             with_state: true,
             ..PushOptions::default()
         });
+        let settings = settings.with_fence(self.fence);
         let done = detached(py, || {
             copied.push(table, PushMode::Assign, Values::Rows(records), &settings)
         })?;
@@ -702,7 +708,7 @@ impl Table {
         let opened = self.opened(py)?;
         let table = opened.table(py)?;
         let mode = push_mode(py, mode)?;
-        let settings = push_settings(step, lr, deadline_of(py, deadline)?);
+        let settings = push_settings(step, lr, deadline_of(py, deadline)?).with_fence(self.fence);
         let mut buffers = BUFFERS.take();
         let shape = buffers.keys.read(keys, opened.key_type)?;
         let plain = values.map(|values| opened.rows.values_for(values, &shape));
@@ -746,6 +752,11 @@ impl Table {
     /// The last reset that the client has heard of, and its own last one. It does no I/O.
     fn _resets(&self, py: Python<'_>) -> PyResult<[u64; 2]> {
         Ok(self.opened(py)?.table(py)?.resets())
+    }
+
+    /// The number of the table's last reset in the cached map, or 0.
+    fn _last_reset(&self, py: Python<'_>) -> PyResult<u64> {
+        Ok(self.opened(py)?.table(py)?.last_reset())
     }
 
     /// Whether a call can begin without the catalogue.

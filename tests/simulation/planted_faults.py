@@ -51,6 +51,13 @@ FAULTS = [
         "if $ON { 60_000 } else { self.lease.left_ms(now_ms()) }",
     ),
     Fault(
+        "node-ignores-the-fence",
+        "server/core/src/shard/rules.rs",
+        "if view.fence < self.reset_at {",
+        "if !$ON && view.fence < self.reset_at {",
+        scenario="a_fenced_push_does_not_reach",
+    ),
+    Fault(
         "frame-is-read-in-any-epoch",
         "server/core/src/engine/pull_frame.rs",
         "first += keys.len();",

@@ -19,6 +19,7 @@ pub(crate) struct Push {
     pub(crate) mode: PushMode,
     pub(crate) step: u64,
     pub(crate) lr: Option<f64>,
+    pub(crate) fence: Option<u64>,
     pub(crate) path: PathChoice,
 }
 
@@ -38,6 +39,7 @@ impl Push {
             && self.is_small() == other.is_small()
             && !(self.merged.has_sums() || other.merged.has_sums())
             && self.lr == other.lr
+            && self.fence == other.fence
             && self.merged.by_key == other.merged.by_key
             && self.merged.assigned == other.merged.assigned
     }

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use mneme_proto::refusal::Refusal;
+
 use super::part::{Outcome, Push};
 use crate::error::{
-    ClientError, Fate, PartFate, PushFailure, PushSource, Unavailable, UnavailableKeys,
+    ClientError, Fate, NodeFault, PartFate, PushFailure, PushSource, Unavailable, UnavailableKeys,
 };
 use crate::options::PushReport;
 use crate::router::Router;
@@ -49,6 +51,17 @@ pub(super) fn failure(
     source: Arc<dyn PushSource>,
 ) -> ClientError {
     let table = &router.name;
+    // Its other parts can only have reached the rows that the reset has removed.
+    let is_fenced = |own: &Outcome| match &own.fate {
+        Fate::Refused(why) | Fate::InDoubt(NodeFault::Refused(why)) => {
+            matches!(why, Refusal::Fenced { .. })
+        }
+        _ => false,
+    };
+    if outcomes.iter().any(is_fenced) {
+        let table = table.clone();
+        return Refusal::Fenced { table }.into();
+    }
     let is_in_doubt = outcomes.iter().any(Outcome::is_in_doubt);
     let is_partly_applied = outcomes.iter().any(Outcome::is_applied);
     let parts = outcomes.into_iter().zip(&push.merged.parts);

@@ -65,6 +65,7 @@ impl Table {
             mode,
             step: 0,
             lr: None,
+            fence: None,
             path: self.cluster().config.path,
         };
         let pushers = &own.all.pushers;

@@ -158,6 +158,13 @@ impl Table {
         self.shared.map.router().state
     }
 
+    /// The number of the table's last reset or restore according to the cached map, or 0. A job
+    /// reads it when it begins, and gives it to [`PushSettings::with_fence`].
+    #[must_use]
+    pub fn last_reset(&self) -> u64 {
+        self.shared.map.router().reset_at
+    }
+
     /// Whether the table is [padded](crate::TableOptions::padded), without copying the map. It is
     /// for the Redis gateway.
     #[doc(hidden)]
@@ -454,6 +461,7 @@ impl Table {
                 mode,
                 step: options.step,
                 lr: extras.lr,
+                fence: extras.fence,
                 path: options.path.unwrap_or(self.cluster().config.path),
             };
             let span =
@@ -488,6 +496,7 @@ fn extras<'a>(settings: &'a PushSettings, ids: Option<&'a [&'a str]>) -> Extras<
     Extras {
         step: settings.options.step,
         lr: settings.lr,
+        fence: settings.fence,
         assigned,
         with_usage: settings.with_usage,
         ids,

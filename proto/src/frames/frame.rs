@@ -8,7 +8,8 @@
 //! pull     = PullHeader, PullGroup x groups, key u64 x keys
 //! pulled   = PulledHeader, GroupOutcome x groups, status u8 x keys, pad to 8,
 //!            row x keys (row_bytes each), refusals (rkyv, refusals_bytes), slot hints
-//! push     = PushHeader, [lr f64], PushPart x parts, key u64 x keys, payload, string ids
+//! push     = PushHeader, [fence u64], [lr f64], PushPart x parts, key u64 x keys, payload,
+//!            string ids
 //! pushed   = PushedHeader, PartOutcome x parts, refusals (rkyv, refusals_bytes)
 //! load     = LoadHeader, key u64 x keys, row x keys, string ids
 //! batch    = several pulls and pushes, or their answers (see `batch`)
@@ -451,6 +452,10 @@ pub const PUSH_BY_KEY: u8 = 2;
 /// Set in [`PushHeader::flags`] of a gradient: its payload describes [sums](crate::sums) of rows.
 pub const PUSH_OF_SUMS: u8 = 4;
 
+/// Set in [`PushHeader::flags`]: a u64 follows the header, before a learning rate. It is the last
+/// [reset](crate::table_options::TableOptions::reset_at) of the table that the push may follow.
+pub const PUSH_FENCED: u8 = 8;
+
 /// Start of a `Push` body.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -469,7 +474,7 @@ pub struct PushHeader {
     pub mode: u8,
     /// An [`Assigned`]; 0 in other modes than `assign`.
     pub assigned: u8,
-    /// Any of [`PUSH_WITH_LR`], [`PUSH_BY_KEY`] and `PUSH_OF_SUMS`.
+    /// Any of [`PUSH_WITH_LR`], [`PUSH_BY_KEY`], `PUSH_OF_SUMS` and [`PUSH_FENCED`].
     pub flags: u8,
     /// Reserved, 0.
     pub reserved: u8,
@@ -576,6 +581,8 @@ pub struct PushView<'a> {
     pub mode: PushMode,
     /// The learning rate, if the push has its own.
     pub lr: Option<f64>,
+    /// The last reset that the push may follow; `u64::MAX` if it may follow any.
+    pub fence: u64,
     /// One per shard.
     pub parts: &'a [PushPart],
     /// Keys of all parts, in order.

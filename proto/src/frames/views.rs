@@ -5,7 +5,7 @@ use zerocopy::little_endian::{F64, U64};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 use crate::frame::{
-    Assigned, FrameError, LoadHeader, LoadView, Missing, PUSH_BY_KEY, PUSH_OF_SUMS, PUSH_WITH_LR,
+    Assigned, FrameError, LoadHeader, LoadView, Missing, PUSH_BY_KEY, PUSH_FENCED, PUSH_OF_SUMS, PUSH_WITH_LR,
     PullGroup, PullHeader, PullView, PulledHeader, PulledView, PushHeader, PushMode, PushPart,
     PushView, PushedHeader, PushedView,
 };
@@ -190,7 +190,15 @@ impl<'a> PushView<'a> {
         let mode = PushMode::from_byte(header.mode)
             .ok_or_else(|| malformed("push", format!("mode {}", header.mode)))?;
         let has_sums = header.flags & PUSH_OF_SUMS != 0 && mode == PushMode::Gradient;
-        let (lr, rest) = match (header.flags - u8::from(has_sums) * PUSH_OF_SUMS, mode) {
+        let mut flags = header.flags - u8::from(has_sums) * PUSH_OF_SUMS;
+        let (fence, rest) = if flags & (PUSH_FENCED | PUSH_BY_KEY) == PUSH_FENCED {
+            flags -= PUSH_FENCED;
+            let (fence, rest) = take::<U64>("push fence", rest)?;
+            (fence.get(), rest)
+        } else {
+            (u64::MAX, rest)
+        };
+        let (lr, rest) = match (flags, mode) {
             (0, _) | (PUSH_BY_KEY, PushMode::Delete) => (None, rest),
             (PUSH_WITH_LR, PushMode::Gradient) => {
                 let (lr, rest) = take::<F64>("push learning rate", rest)?;
@@ -226,6 +234,7 @@ impl<'a> PushView<'a> {
             header,
             mode,
             lr,
+            fence,
             parts,
             keys,
             payload,

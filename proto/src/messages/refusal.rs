@@ -215,6 +215,12 @@ pub enum Refusal {
     /// No bundle of this name, or no such version, label or table in it.
     #[error("{why}")]
     UnknownBundle { why: String },
+    /// A fenced push is older than the table's last reset. The table has nothing of it.
+    #[error(
+        "another job has restored or reset table '{table}', so the push was not applied to its \
+         new rows: let this job end, or start it again from a checkpoint"
+    )]
+    Fenced { table: String },
 }
 
 impl Refusal {
@@ -315,6 +321,7 @@ impl Refusal {
         | Self::TableExists { table }
         | Self::TableState { table, .. }
         | Self::TableLost { table }
+        | Self::Fenced { table }
         | Self::ShardFailed { table, .. }
         | Self::NotPermitted { table, .. }
         | Self::TableLimit { table, .. } = &mut self

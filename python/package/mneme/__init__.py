@@ -25,6 +25,7 @@ from mneme.embedded import Embedded, dev
 from mneme.errors import (
     ConfigError,
     DeadlineError,
+    FencedError,
     FileError,
     InvalidError,
     LimitError,
@@ -62,6 +63,7 @@ __all__ = [
     "DevicePull",
     "Embedded",
     "Exported",
+    "FencedError",
     "FileError",
     "Imported",
     "InvalidError",

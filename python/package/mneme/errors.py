@@ -37,6 +37,8 @@ class MnemeError(Exception):
     others: Sequence[MnemeError] = ()
 
     _push: FailedPush | None = None
+    #: The position of its table in a call of several.
+    _position: int | None = None
 
     def _with(self: _E, **attributes: Any) -> _E:
         vars(self).update(attributes)
@@ -110,6 +112,10 @@ class TableExistsError(MnemeError):
 
 class TableStateError(MnemeError):
     """The table cannot do this as it is: sealed, loading, or its rows are lost."""
+
+
+class FencedError(TableStateError):
+    """The table was reset or restored after `Table.fenced`. It has nothing of the push."""
 
 
 class NotPermittedError(MnemeError, PermissionError):

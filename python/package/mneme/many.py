@@ -102,7 +102,10 @@ def _each(name: str, option: Any, tables: Mapping[Any, Any], default: Any) -> li
 
 def collect(tables: Iterable[Target], outcomes: Sequence[Any]) -> dict[Target, Any]:
     """The results by table. Raises the first error, with the rest in its `others`."""
-    raise_first([own for own in outcomes if isinstance(own, Exception)])
+    if errors := [own for own in outcomes if isinstance(own, Exception)]:
+        for error in errors:
+            vars(error)["_position"] = outcomes.index(error)
+        raise_first(errors)
     return dict(zip(tables, outcomes))
 
 

@@ -90,13 +90,15 @@ class Table(_mneme.Table):
         now: bool = True,
         _max_staleness: float | None = None,
         _like: Table | None = None,
+        _fence: int | None = None,
     ) -> Table:
-        table: Table = super().__new__(cls, client._link, name, now, _max_staleness, _like)
+        table: Table = super().__new__(cls, client._link, name, now, _max_staleness, _like, _fence)
         table._client = client
         return table
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._client, self.name, False, self.max_staleness or 0)
+        bound = self.max_staleness or 0
+        return type(self), (self._client, self.name, False, bound, None, self._fence)
 
     def __dir__(self) -> list[str]:
         return [name for name in super().__dir__() if name not in _INNER]
@@ -129,7 +131,19 @@ class Table(_mneme.Table):
         of this client. `None` turns that off. Lookups that train, `missing="init"`, scans, exports
         and checkpoints ignore it.
         """
-        return Table(self._client, self.name, True, 0 if seconds is None else seconds, self)
+        return Table(self._client, self.name, True, 0 if seconds is None else seconds, self, self._fence)
+
+    def fenced(self) -> Table:
+        """Another handle, whose pushes the nodes refuse once the table has been reset or restored.
+
+        They then raise `FencedError`, so a job that was paused cannot change the rows of the job
+        that has replaced it. The steps of `mneme.torch` are always fenced.
+        """
+        self._client.table(super()._checked_name())  # refreshes the map that all handles share
+        return self._fenced_at(self._last_reset())
+
+    def _fenced_at(self, reset: int) -> Table:
+        return Table(self._client, self.name, True, self.max_staleness or 0, self, reset)
 
     def _shape(self) -> dict[str, Any]:
         """`describe` without the counts. A bundle's table is fixed, so that needs no request."""

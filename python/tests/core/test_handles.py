@@ -1,10 +1,12 @@
 """A handle keeps to the table that it has opened, and small versions are noticed."""
 
 import os
+import pickle
 
 import mneme
 import numpy as np
 import pytest
+from mneme.calls import outcome
 
 
 def test_no_call_of_an_old_handle_reaches_the_new_table(cluster, name, tmp_path):
@@ -56,3 +58,31 @@ def test_an_empty_version_warns_and_min_rows_refuses_it(cluster, name, tmp_path)
             call()
     with pytest.warns(UserWarning, match="has 0 rows"):
         assert table.publish() == 2
+
+
+@pytest.mark.parametrize("path", ["auto", "tcp"])
+def test_a_fenced_handle_pushes_until_a_reset(cluster, name, path) -> None:
+    plain = cluster.create_table(name, dim=1, optimizer="sgd", shards=4)
+    plain.reset()
+    keys, ones = list(range(32)), [[1.0]] * 32
+    with mneme.connect(cluster.config, path=path) as client:
+        fenced = client.table(name).fenced()
+        fenced.push(keys, ones, lr=1.0)
+        assert plain.pull(keys).sum() == -32
+        plain.reset()
+        again = pickle.loads(pickle.dumps(fenced))
+        for push in (
+            lambda: fenced.push(keys, ones, lr=1.0),
+            lambda: fenced.with_max_staleness(5).delete(keys),
+            lambda: fenced.push_async(keys, ones, mode="assign").result(),
+            lambda: client.push_many({fenced: (keys, ones)}),
+            lambda: again.push(keys, ones, mode="add"),
+        ):
+            with pytest.raises(mneme.FencedError, match=f"restored or reset table '{name}'"):
+                push()
+        again._client.close()
+        assert len(plain) == 0
+        # Frames that several pushes share have one fence.
+        calls = [own.push_async([1], [[1.0]], mode="add") for own in [fenced, fenced.fenced()] * 9]
+        assert [type(outcome(call)) for call in calls] == [mneme.FencedError, mneme.Pushed] * 9
+        assert plain.pull([1]) == 9

@@ -95,6 +95,44 @@ def test_a_step_notices_a_load_after_its_lookups(cluster, other, attach, tmp_pat
     mneme.torch.save(train(model, optimizer, range(2)), tmp_path)
 
 
+@pytest.mark.parametrize("kind", ["attach", "attach-overlap", "modules", "asynchronous"])
+def test_the_nodes_refuse_a_step_that_its_job_has_checked(cluster, other, attach, tmp_path, kind):
+    """The job is paused between its own check and its push."""
+    model, optimizer = job(cluster, attach.prefix, kind)
+    mneme.torch.save(train(model, optimizer, range(2)), tmp_path)
+    second, table = job(other, attach.prefix, kind)[0], other.table(f"{attach.prefix}.words")
+    name = "begin_pushes" if kind in ("attach-overlap", "asynchronous") else "push_many"
+    push, rows = getattr(mneme._mneme, name), table.pull(range(24))
+
+    def load_and_push(*arguments):
+        patch.stop()
+        mneme.torch.load(second, tmp_path)
+        return push(*arguments)
+
+    (patch := mock.patch.object(mneme._mneme, name, load_and_push)).start()
+    with pytest.raises(**STOPPED):
+        train(model, optimizer, [0])(batch(0))
+        optimizer.flush()
+    assert (table.pull(range(24)) == rows).all()
+    mneme.torch.load(model, tmp_path)
+    mneme.torch.save(train(model, optimizer, range(2)), tmp_path)
+
+
+def test_a_step_follows_a_reset_of_its_own_job_that_overtakes_it(cluster, attach):
+    model, optimizer = job(cluster, attach.prefix, "modules", optimizer="sgd")
+    push, table = mneme._mneme.push_many, cluster.table(f"{attach.prefix}.words")
+
+    def reset_and_push(*arguments):
+        patch.stop()
+        table.reset()
+        return push(*arguments)
+
+    (patch := mock.patch.object(mneme._mneme, "push_many", reset_and_push)).start()
+    model(torch.tensor([3])).backward()
+    optimizer.step()
+    assert table.pull([3])[0, 0] == pytest.approx(-optimizer.param_groups[0]["lr"])
+
+
 def test_of_two_loads_at_one_time_at_most_one_goes_on(cluster, other, attach, tmp_path):
     def go_on(model, _):
         with contextlib.suppress(mneme.MnemeError):

@@ -92,6 +92,7 @@ impl World {
             mode,
             step: 0,
             lr: None,
+            fence: None,
             path: PathChoice::Auto,
         };
         let cx = Context::new(self.now, 0.5, &self.budget);

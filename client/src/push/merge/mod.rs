@@ -96,6 +96,7 @@ impl PartKeys {
 pub(crate) struct Extras<'a> {
     pub(crate) step: u64,
     pub(crate) lr: Option<f64>,
+    pub(crate) fence: Option<u64>,
     pub(crate) assigned: Assigned,
     pub(crate) with_usage: bool,
     /// The string ids that were hashed to the keys. Their lengths are already checked.

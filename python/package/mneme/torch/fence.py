@@ -2,7 +2,8 @@
 
 A job is one client, or the ranks of one `torch.distributed`. Its client notices a reset in the maps
 that it follows anyway, so a step sends no request for this. Each `Source` keeps the last reset
-that its model's rows are known to follow.
+that its model's rows are known to follow. Its pushes carry that reset, so the nodes refuse those of
+a job that has not heard of a later one yet.
 """
 
 from __future__ import annotations
@@ -10,13 +11,13 @@ from __future__ import annotations
 import contextlib
 import time
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from torch import distributed
 
 from mneme import _mneme, table
-from mneme.errors import MnemeError, TableStateError
+from mneme.errors import FencedError, MnemeError
 
 #: The seconds for which a rank waits for another to claim a reset as its own, and between its
 #: polls. That rank claims it after a reset or a restore, and otherwise at its next step.
@@ -32,6 +33,8 @@ class Fence:
         self._sources: list[Any] = []
         #: The resets that each client had heard of at the last check.
         self._checked: dict[_mneme.Link, int] = {}
+        #: The fenced handle for each handle that has pushed since the last reset.
+        self._handles: dict[table.Table, table.Table] = {}
 
     def add(self, source: Any) -> None:
         """Checks this table, which the optimizer trains, from now on."""
@@ -44,13 +47,41 @@ class Fence:
         """Stops checking a table that the optimizer does not train any more."""
         self._sources = [own for own in self._sources if own is not source]
         self._checked = {own.table._client._link: -1 for own in self._sources}
+        self._handles = {}
 
     def check(self) -> None:
         """Raises if the client has heard of another job's reset."""
         for link, checked in self._checked.items():
             if (heard := link.resets_heard()) != checked:
                 check(self._sources)
-                self._checked[link] = heard
+                self._checked[link], self._handles = heard, {}
+
+    def check_now(self) -> None:
+        """`check`, with all that the catalogue knows."""
+        check_now(self._sources)
+        self._handles = {}
+
+    def handle(self, plain: table.Table) -> table.Table:
+        """The handle through which a step pushes to one of the tables."""
+        if (fenced := self._handles.get(plain)) is None:
+            fenced = _fenced(plain, self._sources)
+            self._handles[plain] = fenced
+        return fenced
+
+
+def _fenced(plain: table.Table, sources: Iterable[Any]) -> table.Table:
+    """A handle that is fenced at a reset which `sources`, among them its own, are checked for."""
+    reset = plain._last_reset()  # first, so that the check sees this reset too
+    check(own for own in sources if own.name == plain.name)
+    return plain._fenced_at(reset)
+
+
+def write(source: Any, plain: table.Table, push: Callable[[table.Table], object]) -> None:
+    """Makes a push outside of a step, unless another job has reset the table."""
+    try:
+        push(_fenced(plain, [source]))
+    except FencedError:
+        push(_fenced(plain, [_refreshed(source)]))  # the reset may be that of another rank
 
 
 def check(sources: Iterable[Any]) -> None:
@@ -59,7 +90,7 @@ def check(sources: Iterable[Any]) -> None:
     # A rank tells of its own resets before it waits for those of others.
     for source, last, own in sorted(resets, key=lambda found: found[1] != found[2]):
         if last not in (0, source.reset) and not _is_of_job(last, last == own):
-            raise TableStateError(
+            raise FencedError(
                 f"another job has restored or reset table '{source.name}', so its rows are no "
                 "longer this model's: let this job end if it was started twice, or take the table "
                 "back with mneme.torch.load"

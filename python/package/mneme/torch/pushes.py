@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from mneme.calls import Call
 from mneme.client import Client
-from mneme.errors import MnemeError
+from mneme.errors import FencedError, MnemeError
 from mneme.many import Calls
 from mneme.table import Table
 from mneme.torch.fence import Fence
@@ -95,17 +95,18 @@ class Pusher:
             self._check(pushes, errors)
         self._check([], [error for failed in self._resumable for error in _errors(failed.resume)])
         while self._queued:
+            fenced = [(self.fence.handle(push.table), *push[1:]) for push in self._queued[0]]
             # Ctrl-C may come when a push has begun, and then it must not be queued.
             pushes = self._queued.popleft()
             client, tables = pushes[0].table._client, [push.table for push in pushes]
             if last_in_background and not self._queued:
                 try:
-                    self._in_flight = pushes, Calls(tables, client._begin_pushes(pushes, None))
+                    self._in_flight = pushes, Calls(tables, client._begin_pushes(fenced, None))
                 except MnemeError:
                     self._queued.append(pushes)
                     raise
             else:
-                self._check(pushes, _errors(client._push_all, tables, pushes, None))
+                self._check(pushes, _errors(client._push_all, tables, fenced, None))
         self.has_failed = False
 
     def _check(self, pushes: list[Push], errors: list[MnemeError]) -> None:
@@ -113,10 +114,13 @@ class Pusher:
         self._resumable = [error for error in errors if error._push is not None]
         if not errors:
             return
-        refused = {error.table for error in errors if error._push is None}
-        if again := [push for push in pushes if push.table.name in refused]:
+        refused = {error._position for error in errors if error._push is None}
+        if again := [push for at, push in enumerate(pushes) if at in refused]:
             self._queued.appendleft(again)
         self.has_failed = True
+        if len(again) == len(errors) and all(isinstance(error, FencedError) for error in errors):
+            self.fence.check_now()
+            return  # The reset was that of another rank, so the step follows it.
         errors[0].others = errors[1:]
         raise errors[0]
 

@@ -84,6 +84,7 @@ impl Refused {
                 quota: Quota::Bytes,
                 retry_after_ms: None,
             },
+            11 => Refusal::Fenced { table: word(0)? },
             _ => return None,
         })
     }
@@ -132,6 +133,7 @@ impl From<&Refusal> for Refused {
                 limit,
                 ..
             } => Self::new(10, &[asked, used, limit, tenant]),
+            Refusal::Fenced { table } => Self::new(11, &[table]),
             other => Self::new(0, &[other]),
         }
     }

@@ -59,6 +59,8 @@ pub struct TableRules {
     pub on_disk: bool,
     /// Whether the previous version is served from its files.
     pub(crate) previous_on_disk: bool,
+    /// The number of the table's last reset, or 0.
+    reset_at: u64,
     optimizer: Optimizer,
     key_type: KeyType,
     /// The rules by which a dense table was filled, if these would fill it otherwise (I-10).
@@ -111,6 +113,7 @@ impl TableRules {
             is_restoring: options.restoring,
             on_disk: options.on_disk,
             previous_on_disk: options.previous_on_disk,
+            reset_at: options.reset_at,
             optimizer: spec.optimizer,
             key_type: spec.key_type,
         }
@@ -134,6 +137,7 @@ impl TableRules {
             && options.filled_from.is_none()
             && (self.retention, self.age_resets) == (options.retention, options.age_resets)
             && self.is_restoring == options.restoring
+            && self.reset_at == options.reset_at
             && self.on_disk == options.on_disk
             && self.previous_on_disk == options.previous_on_disk
     }
@@ -232,11 +236,17 @@ impl TableRules {
         })
     }
 
-    /// Checks a push frame as a whole.
+    /// Checks a push frame as a whole. A shard uses the result only for a part that is new to it,
+    /// so a repeat still gets the outcome of its original (I-2).
     ///
     /// # Errors
-    /// As [`TableRules::check_ids`] and [`TableRules::check_push`].
+    /// [`Refusal::Fenced`], or as [`TableRules::check_ids`] and [`TableRules::check_push`].
     pub fn check_frame(&self, view: &PushView<'_>) -> Result<(), Refusal> {
+        if view.fence < self.reset_at {
+            mneme_host::reached("a push from before a reset was fenced");
+            let table = self.bare_name().into();
+            return Err(Refusal::Fenced { table });
+        }
         self.check_ids(!view.ids.0.is_empty())?;
         let value_bytes = view.header.value_bytes.get();
         let step = view.header.step.get();

@@ -326,12 +326,10 @@ class Rows(Store):
         return values
 
     def write(self, keys: Keys, values: torch.Tensor) -> None:
-        self.write_once(
-            "rows", keys, values, lambda array: self.table().push(keys, array, mode="assign")
-        )
+        self.write_once("rows", keys, values, lambda to, array: to.push(keys, array, mode="assign"))
 
     def write_once(
-        self, what: str, keys: Keys, values: torch.Tensor, assign: Callable[[Keys], object]
+        self, what: str, keys: Keys, values: torch.Tensor, assign: Callable[[Table, Keys], object]
     ) -> None:
         """All ranks have read before rank 0 writes. Otherwise each would apply a `mul_`."""
         ranks, array = self.attachment.ranks(), values.float().contiguous().numpy()
@@ -346,7 +344,7 @@ class Rows(Store):
             if len(keys) and not (is_skipped or (ranks and ranks.rank)):
                 self.check_writable(what)
                 self.check_finished()
-                assign(array)
+                fence.write(self.source, self.table(), lambda to: assign(to, array))
 
 
 class State(Store):
@@ -384,8 +382,8 @@ class State(Store):
         stored = records[:, self._bytes].copy().view(self._STORED)
         return torch.from_numpy(stored.astype(np.float32, copy=False))
 
-    def _assign(self, keys: Keys, values: Keys) -> None:
-        table, width = self.rows.table(), (self._bytes.stop - self._bytes.start) // 4
+    def _assign(self, keys: Keys, table: Table, values: Keys) -> None:
+        width = (self._bytes.stop - self._bytes.start) // 4
         records = table._pull_with_state(keys)
         records[:, self._bytes] = np.array(values[:, :width], self._STORED, order="C").view(
             np.uint8
@@ -403,7 +401,8 @@ class State(Store):
             keys, wanted = np.arange(piece.start, piece.stop), values[piece].detach().cpu()
             if not torch.equal(self.pull(keys).to(values.dtype), wanted):
                 self.rows.check_writable("optimizer state")
-                self._assign(keys, wanted.float().numpy())
+                assign = functools.partial(self._assign, keys, values=wanted.float().numpy())
+                fence.write(self.rows.source, self.rows.table(), assign)
                 has_changed = True
         return has_changed
 

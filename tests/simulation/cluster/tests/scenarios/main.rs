@@ -4,6 +4,7 @@
 mod bundles;
 mod catch_up;
 mod expiry;
+mod fence;
 mod first_attempts;
 mod node_checks;
 mod optimizers;
