@@ -21,9 +21,10 @@ pub fn watch_forks() -> Result {
     static IS_WATCHING: AtomicBool = AtomicBool::new(false);
     extern "C" fn in_child() {
         FORKS.fetch_add(1, Ordering::Relaxed);
+        crate::exit::forget_parent();
     }
     if !IS_WATCHING.load(Ordering::Acquire) {
-        // SAFETY: the handler only changes an atomic, which is async-signal-safe.
+        // SAFETY: the handler only changes atomics, which is async-signal-safe.
         if unsafe { libc::pthread_atfork(None, None, Some(in_child)) } != 0 {
             return Err(Error::other("pthread_atfork: out of memory"));
         }

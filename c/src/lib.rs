@@ -16,7 +16,8 @@
 //! * `error`, `client`, `table`, `bundle`, `pull`, `job`, `device`, `push`, `engram`, `view`,
 //!   `cache`, `log`: the sections of the header.
 //! * `foreign`: checks pointers and turns them into references. `handle`: handles, and forks.
-//! * `background`, `push_queue`: callbacks and background pushes, in safe code.
+//! * `background`, `push_queue`: callbacks and background pushes, in safe code. `exit`: the wait
+//!   for those pushes when the process ends.
 
 #![allow(non_camel_case_types, reason = "exported types have their names in C")]
 
@@ -27,6 +28,7 @@ mod client;
 mod device;
 mod engram;
 mod error;
+mod exit;
 mod foreign;
 mod handle;
 mod job;

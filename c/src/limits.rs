@@ -1,5 +1,10 @@
 //! The bounds of the C library.
 
+use std::time::Duration;
+
+/// How often an exit looks whether the background pushes have ended.
+pub const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
 /// The largest `size` field of a caller's struct. A larger value is taken as uninitialized.
 pub const STRUCT_BYTES_MAX: usize = 4096;
 

@@ -9,6 +9,7 @@ use ::mneme_client::{Dtype, PushFailure, PushMode, PushOptions, PushSettings, Va
 use crate::background::drop_on_new_thread;
 use crate::client::{Connection, mneme_client};
 use crate::error::{Error, Result, boundary};
+use crate::exit;
 use crate::foreign;
 use crate::handle::{self, Handle, Slot};
 use crate::push_queue::{Failure, Push};
@@ -80,7 +81,8 @@ pub unsafe extern "C" fn mneme_push(
 }
 
 /// Copies a push and applies it in the background. Pushes of a client to one key keep their order.
-/// `mneme_flush` tells the result. If this call fails, nothing was queued.
+/// `mneme_flush` tells the result. If this call fails, nothing was queued. `exit` waits for the
+/// push, and gives the status 120 if it has failed and no flush has returned that.
 ///
 /// It blocks while too many pushes to the table are in flight. The deadline starts afterwards.
 #[unsafe(no_mangle)]
@@ -120,7 +122,9 @@ pub unsafe extern "C" fn mneme_flush(
         let Some(connection) = handle::get_if_own(client) else {
             return Ok(());
         };
-        report(connection.pushes.flush(), connection, slot)
+        let failure = connection.pushes.flush();
+        let failure = failure.inspect(|_| exit::failure_is_reported());
+        report(failure, connection, slot)
     })
 }
 

@@ -10,6 +10,7 @@ use mneme_host::sync::lock;
 
 use crate::background::{InFlight, catch_panic, no_thread};
 use crate::error::{Error, MNEME_ERROR_LIMIT, Result};
+use crate::exit;
 use crate::limits::{PUSH_FAILURES_MAX, PUSHES_MAX};
 use crate::table::Table;
 
@@ -76,6 +77,10 @@ impl PushQueue {
             table.pushes.acquire(PUSHES_MAX),
             self.in_flight.acquire(usize::MAX),
         );
+        let awaited = exit::Awaited::new();
+        if exit::has_begun() {
+            return Err(Error::other("the process is exiting: no push was queued"));
+        }
         let Push { mode, values, .. } = *push;
         let settings = push.settings.clone();
         let keys = push.keys.to_vec();
@@ -93,9 +98,10 @@ impl PushQueue {
                 if failure.resumable.is_none() {
                     failure.error = failure.error.context(&format!("push to table '{name}'"));
                 }
+                exit::push_has_failed();
                 lock(&failures).push_back(failure);
             }
-            drop(permits);
+            drop((permits, awaited));
         }));
         Ok(())
     }

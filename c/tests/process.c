@@ -2,7 +2,10 @@
 #include "scenarios.h"
 
 #include <errno.h>
+#include <math.h>
 #include <signal.h>
+#include <sys/mman.h>
+#include <sys/resource.h>
 #include <sys/wait.h>
 #include <time.h>
 
@@ -74,6 +77,46 @@ void close_at_exit(void) {
     pulls();
     atexit(flush_and_close);
     exit(0);
+}
+
+/* Children exit with background pushes: many that succeed, or one that fails. */
+void pushes_at_exit(void) {
+    uint64_t key = 301;
+    float row[DIM] = {0};
+    OK(mneme_push(items, MNEME_MODE_ASSIGN, &key, 1, row, sizeof row, NULL, NULL));
+    for (int fails = 0, status; fails < 2; fails++) {
+        if (fork() == 0) {
+            open_all();
+            row[0] = fails ? NAN : 1;
+            close(STDERR_FILENO);
+            for (int i = 0; i < (fails ? 1 : 50); i++)
+                OK(mneme_push_async(items, MNEME_MODE_ADD, &key, 1, row, sizeof row, NULL));
+            exit(0);
+        }
+        CHECK(wait(&status) > 0 && WIFEXITED(status) && WEXITSTATUS(status) == 120 * fails);
+        CHECK(item(key) == 50);
+    }
+}
+
+/* The buffers are never written, so they take no memory. */
+void too_large(void) {
+    size_t count = 1 << 28, bytes = count * DIM * sizeof(float);
+    int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
+    uint64_t *many = mmap(NULL, count * sizeof *many, PROT_READ, flags, -1, 0);
+    float *rows = mmap(NULL, bytes, PROT_READ | PROT_WRITE, flags, -1, 0);
+    mneme_job *job;
+    unsigned long pages;
+    FILE *statm = fopen("/proc/self/statm", "r");
+    CHECK(many != MAP_FAILED && rows != MAP_FAILED && fscanf(statm, "%lu", &pages) == 1);
+    struct rlimit limit = {pages * getpagesize() + (1 << 30), RLIM_INFINITY};
+    CHECK(!setrlimit(RLIMIT_AS, &limit));
+    FAILS(LIMIT, "memory", mneme_pull(items, many, count, rows, bytes, NULL, NULL));
+    FAILS(LIMIT, "memory", mneme_pull_f32(words, many, count, rows, count * DIM, NULL, NULL));
+    FAILS(LIMIT, "memory",
+          mneme_pull_async(items, many, count, rows, bytes, NULL, NULL, NULL, &job));
+    FAILS(LIMIT, "memory", mneme_push(items, MNEME_MODE_ADD, many, count, rows, bytes, NULL, NULL));
+    FAILS(LIMIT, "memory", mneme_push_async(items, MNEME_MODE_ADD, many, count, rows, bytes, NULL));
+    pulls();
 }
 
 /* tokio panics when it is entered there, which shows that the installed library can unwind. */

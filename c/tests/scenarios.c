@@ -82,7 +82,8 @@ int main(int argc, char **argv) {
         NAMED(close_at_exit), NAMED(panics), NAMED(allocations), NAMED(mistakes),
         NAMED(close_during_wait), NAMED(failures_at_exit), NAMED(stalled_table), NAMED(queued_push),
         NAMED(cold_push), NAMED(cold_client), NAMED(crowd), NAMED(small_stack), NAMED(bundles),
-        NAMED(monitoring), NAMED(device_refusals), NAMED(device_pulls),
+        NAMED(monitoring), NAMED(device_refusals), NAMED(device_pulls), NAMED(pushes_at_exit),
+        NAMED(too_large),
     };
     static const char *paths[] = {"default", "auto", "local", "tcp", "quic", "rdma"};
     CHECK(argc == 3);

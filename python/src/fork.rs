@@ -20,9 +20,10 @@ static FORKS: AtomicU64 = AtomicU64::new(0);
 pub fn watch_forks() -> PyResult<()> {
     extern "C" fn in_child() {
         FORKS.fetch_add(1, Ordering::Relaxed);
+        crate::termination::forget_parent();
     }
     // SAFETY: the module is never unloaded, so the handler lives as long as the process. It only
-    // changes an atomic, which is allowed in the child of a multi-threaded process.
+    // changes atomics, which is allowed in the child of a multi-threaded process.
     let failed = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
     match failed {
         0 => Ok(()),

@@ -26,6 +26,7 @@ use crate::pulling::Pulls;
 use crate::pulls::Delivery;
 use crate::resume::Origin;
 use crate::table::{Opened, Pushed};
+use crate::termination::{self, Postponed};
 
 /// A background push. It owns copies of the caller's arrays, so the caller may change them.
 #[derive(Debug)]
@@ -131,6 +132,7 @@ pub fn begin_pushes(py: Python<'_>, pushes: Vec<(Arc<Opened>, Push)>) -> PyResul
         return Ok(Vec::new());
     };
     let spawn = spawner(py, &live, None)?;
+    let postponed = Postponed::new(py);
     let (abort, aborted) = AbortHandle::new_pair();
     let mut jobs = Vec::new();
     let mut guards = Vec::new();
@@ -156,8 +158,12 @@ pub fn begin_pushes(py: Python<'_>, pushes: Vec<(Arc<Opened>, Push)>) -> PyResul
             _ => together(running).await,
         };
         for (guard, outcome) in guards.iter().zip(outcomes) {
+            if outcome.is_err() {
+                termination::push_has_failed();
+            }
             guard.0.end(Some(Outcome::Pushed(outcome)));
         }
+        drop(postponed);
     };
     spawn(Abortable::new(all, aborted).map(drop).boxed());
     Ok(jobs)
@@ -355,6 +361,7 @@ impl Job {
         let table = match (&self.kind, outcome) {
             (Kind::Pull(to), Some(Outcome::Pulled(pulls))) => return to.deliver(py, pulls),
             (Kind::Push(origin), Some(Outcome::Pushed(pushed))) => {
+                let pushed = pushed.inspect_err(|_| termination::failure_is_reported());
                 let report = pushed.map_err(|error| origin.exception(py, &error))?;
                 return Ok(Pushed::from(report).into_pyobject(py)?.into_any());
             }

@@ -5,7 +5,7 @@
 //!   take. `arrays`, `dlpack`: the memory of arrays and of tensors, the only unsafe code.
 //! * `batch`: the forward and backward passes of `mneme.torch`. `bags`: their arithmetic.
 //! * `jobs`, `notifier`: background calls, and notifying an event loop of their end.
-//!   `loop_pulls`: small pulls that an event loop polls itself.
+//!   `loop_pulls`: small pulls that an event loop polls itself. `termination`: SIGTERM in a worker.
 //! * `engram`: row lookup by tokens. `files`: import and export. `snapshots`: also repositories.
 //! * `log`: the client's log. `callbacks`: all calls into Python code, which end before an exit.
 //! * `progress`: the line that long work shows on a terminal.
@@ -56,6 +56,7 @@ mod snapshots;
 mod spec;
 mod table;
 mod tenants;
+mod termination;
 mod versions;
 mod views;
 
@@ -101,6 +102,7 @@ mod _mneme {
         },
         table::{Pushed, Table},
         tenants::TenantLink,
+        termination::finish_pushes_at_sigterm,
         versions::{TaskWriter, VersionJob, begin_version},
         views::{Mapping, create_to_load, load_sealed, view_holders, viewable, wait_for_views},
     };

@@ -9,14 +9,13 @@ import itertools
 import os
 import threading
 import time
-import warnings
 import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from typing import Any, Generic, TypeVar
 
 from mneme import _mneme
-from mneme.deferred import Deferred, DeferredJob
+from mneme.deferred import Deferred, DeferredJob, without_tenants
 from mneme.errors import DeadlineError
 
 T = TypeVar("T")
@@ -32,10 +31,6 @@ QUEUED_BYTES_MAX = 64 << 20
 
 #: What a background push takes besides its arrays.
 PUSH_BYTES = 4096
-
-#: How long a close or an exit waits for the next background push to end, in seconds. Together with
-#: closing the connections to silent peers, that takes under two seconds.
-QUIET_S = 0.8
 
 #: Stands for the value of a call whose job still has it.
 _UNTAKEN = object()
@@ -53,6 +48,7 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
     """
 
     _asked = False
+    _is_cancelled = False
     _value: Any = _UNTAKEN
     _error: Exception | None = None
     _steps: Generator[Any, Any, T] | None = None
@@ -80,6 +76,7 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
 
     def cancel(self) -> None:
         """Cancels the call."""
+        self._is_cancelled = True
         self._job.cancel()
 
     def _end(self) -> T:
@@ -154,7 +151,7 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
         """For event loops."""
         if self._steps is not None:
             self._steps.close()
-            self.cancel()
+            self._job.cancel()
 
 
 def outcome(call: Call[Any]) -> Any:
@@ -230,6 +227,19 @@ class Pushes:
         if running:
             raise DeadlineError(f"{running} of the pushes have not ended within {timeout} s")
 
+    def wait(self, tables: Iterable[str] | None = None) -> None:
+        """Waits for all, or for those to some tables. Their errors stay for `flush`."""
+        names = None if tables is None else without_tenants(tables)
+        for call, name in self._calls.copy().items():
+            if not call.done() and (names is None or without_tenants([name]) <= names):
+                call._job.wait()
+
+    def take_unconfirmed(self) -> list[Call[_mneme.Pushed]]:
+        """Drops all. Returns those that run, or whose error the program neither got nor caused."""
+        mine = [call for call in self._calls.copy() if self._calls.pop(call, None)]
+        mine = [call for call in mine if not (call._asked or call._is_cancelled)]
+        return [call for call in mine if not call.done() or call._job.failed()]
+
     def forget(self) -> None:
         """Drops all pushes in a forked child, since they belong to its parent."""
         self._calls, self._queued, self.deferred = {}, {}, Deferred()
@@ -242,28 +252,10 @@ class Pushes:
         return not self._calls
 
 
-def drain(clients: Iterable[Pushes]) -> bool:
-    """Waits for as long as background pushes keep ending, and warns of those that did not succeed.
-
-    Returns whether all have ended. Only a signal handler can make it raise.
-    """
-    mine: list[Call[_mneme.Pushed]] = []
-    for pushes in clients:
-        mine += [call for call in pushes._calls.copy() if pushes._calls.pop(call, None)]
-    waiting = [call for call in mine if not call.done()]
-    until = time.monotonic() + QUIET_S
-    while waiting and (left := until - time.monotonic()) > 0:
-        waiting[-1]._job.wait(min(left, QUIET_S / 10))
-        still = [call for call in waiting if not call.done()]
-        if len(still) < len(waiting):
-            waiting, until = still, time.monotonic() + QUIET_S
-    unheard = [call for call in mine if call.done() and not Pushes._needs_no_report(call)]
-    lost = len(waiting) + len(unheard)
-    if lost:
-        what = "a background push was" if lost == 1 else f"{lost} background pushes were"
-        why = _why((unheard or waiting)[0])
-        warnings.warn(f"{what} not confirmed: {why}", RuntimeWarning, stacklevel=2)
-    return not waiting
+def not_confirmed(calls: list[Call[_mneme.Pushed]]) -> str:
+    """The line about the pushes of `Pushes.take_unconfirmed`."""
+    what = "a background push was" if len(calls) == 1 else f"{len(calls)} background pushes were"
+    return f"{what} not confirmed: {_why(max(calls, key=Call.done))}"
 
 
 def _why(call: Call[Any]) -> str:

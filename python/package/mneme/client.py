@@ -13,10 +13,10 @@ from typing import Any, Literal, TypeVar
 from mneme import _mneme, files, green, many, notices, shutdown, versions, views, words
 from mneme.bundles import Bundles
 from mneme.caches import Caches
-from mneme.calls import Call, Pushes, drain
+from mneme.calls import Call, Pushes, not_confirmed, outcome, raise_first
 from mneme.cluster import Cluster
 from mneme.device import Registrations
-from mneme.errors import InvalidError, TableStateError
+from mneme.errors import InvalidError, MnemeError, TableStateError
 from mneme.files import Imported, keys_to_delete, version_options
 from mneme.many import PerTable, Target
 from mneme.snapshots import Repositories, Snapshots, finish_snapshots
@@ -112,10 +112,11 @@ class Client(Bundles, Caches):
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
-            if kind is None:
-                self.flush()
-        finally:
             self.close()
+        except MnemeError as failure:
+            if kind is None:
+                raise
+            shutdown.fail(failure)  # raising it would hide the block's own exception
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _again, (self._link.config(),)
@@ -123,18 +124,27 @@ class Client(Bundles, Caches):
     def __repr__(self) -> str:
         return f"<mneme.{type(self).__name__} of {self._link.about()}>"
 
-    def close(self) -> None:
+    def close(self, *, force: bool = False) -> None:
         """Ends all connections; calls under way fail. Calling it again has no effect.
 
-        Background pushes are waited for first, while they keep ending; a `RuntimeWarning` tells of
-        those that did not succeed. The same holds for snapshots that were begun.
+        It first waits for background pushes, each until its deadline, and for snapshots that were
+        begun. It then raises the first of their errors that was not reported yet. With `force` it
+        gives unfinished pushes up at once, and only warns with a `RuntimeWarning`.
         """
         try:
-            drain([self._pushes])
-            finish_snapshots(self._link)
+            if not force:
+                self._pushes.wait()
+            errors: list[Any] = finish_snapshots(self._link)
+            calls = self._pushes.take_unconfirmed()
+            if force:
+                for why in errors + ([not_confirmed(calls)] if calls else []):
+                    warnings.warn(str(why), RuntimeWarning, stacklevel=2)
+            else:
+                raise_first([own for own in map(outcome, calls) if isinstance(own, Exception)] + errors)
         finally:
             self._link.close()
             shutdown.clients.discard(self)
+            shutdown.leave(self._pushes)  # after Ctrl-C, the exit reports them
 
     def flush(self, timeout: float | None = None) -> None:
         """Waits until all background pushes (`Table.push_async`) have ended.
@@ -276,11 +286,11 @@ class Client(Bundles, Caches):
         """The calls of background pushes, which `flush` waits for."""
         for table, *_ in pushes:
             self._pushes.wait_for_room(table.name)
+        shutdown.watch()
         jobs = self._pushes.deferred.begin(self._link, pushes, deadline)
         calls: list[Call[_mneme.Pushed]] = [Call(job) for job in jobs]
         for (table, *_), call in zip(pushes, calls):
             self._pushes.add(table.name, call)
-            shutdown.watch_worker()
         return calls
 
     def create_table(
@@ -683,7 +693,7 @@ class Client(Bundles, Caches):
         `place` is a directory on this host, as a `Path` or a string with a "/", or else the name of
         a repository. `deadline` is that of each step, in seconds.
         """
-        shutdown.watch_worker()
+        shutdown.watch()
         return Snapshots(self._link, place, deadline)
 
     @property

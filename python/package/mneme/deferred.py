@@ -159,7 +159,7 @@ class Deferred:
             return _mneme.begin_pushes(link, list(pushes), self.wait(link, names, deadline))
         call, waiting = DeferredCall(link, pushes, deadline), self._waiting
         jobs = [DeferredJob(call, at) for at in range(len(pushes))]
-        waiting[call.begun] = call, _without_tenants(names)
+        waiting[call.begun] = call, without_tenants(names)
         call.begun.add_done_callback(waiting.pop)
         queue.put(call)
         return jobs
@@ -177,7 +177,7 @@ class Deferred:
         return left
 
     def _before(self, names: Sequence[str]) -> list[DeferredCall]:
-        own = _without_tenants(names) if self._waiting else set()
+        own = without_tenants(names) if self._waiting else set()
         waiting = self._waiting.copy().values()
         return [call for call, tables in waiting if not own.isdisjoint(tables)]
 
@@ -206,7 +206,7 @@ def _not_sent(table: str, seconds: float) -> DeadlineError:
     return DeadlineError(f"nothing was sent to table '{table}': {why}")._with(table=table)
 
 
-def _without_tenants(names: Iterable[str]) -> set[str]:
+def without_tenants(names: Iterable[str]) -> set[str]:
     """A table may be named with or without its tenant."""
     return {name.rpartition("/")[2] for name in names}
 

@@ -153,10 +153,12 @@ class Embedded(Client):
             text += piece
         return text.decode().split("\n")[0]
 
-    def close(self) -> None:
-        """Ends all connections, then the cluster. Calling it again has no effect."""
-        super().close()
-        self._abandon()
+    def close(self, *, force: bool = False) -> None:
+        """`Client.close`, which then ends the cluster too. Calling it again has no effect."""
+        try:
+            super().close(force=force)
+        finally:
+            self._abandon()
 
     def _abandon(self) -> None:
         # The finalizer is detached and called here, because finalizers do not run at exit.

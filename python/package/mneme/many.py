@@ -133,6 +133,10 @@ class Calls(Call[dict[Target, Any]]):
     def _end(self) -> dict[Target, Any]:
         return collect(self._tables, [outcome(call) for call in self._calls])
 
+    def cancel(self) -> None:
+        for call in self._calls:
+            call.cancel()
+
     def _give_up(self) -> None:
         for call in self._calls:
             call._give_up()

@@ -1,4 +1,7 @@
-"""Waits for background pushes and snapshots when a process ends, and forgets them in a fork."""
+"""Waits for background pushes and snapshots when a process ends, and forgets them in a fork.
+
+If one has failed and the program never got its error, the process ends with `FAILED`.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,12 @@ import contextlib
 import functools
 import os
 import sys
-from typing import TYPE_CHECKING, NoReturn
+import warnings
+from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakSet
 
 from mneme import _mneme, green
-from mneme.calls import Pushes, drain
+from mneme.calls import Pushes, not_confirmed
 from mneme.snapshots import finish_snapshots
 
 if TYPE_CHECKING:
@@ -23,8 +27,13 @@ clients: WeakSet[Client] = WeakSet()
 #: Background pushes of clients that were garbage-collected.
 _left: set[Pushes] = set()
 
-#: The worker process that waits for its pushes when it ends.
-_worker: int | None = None
+#: The exit status that Python itself gives if it cannot flush its output.
+FAILED = 120
+
+_has_failed = False
+_is_forked = False
+#: Whether this process is a worker that finishes its pushes at SIGTERM.
+_is_watched = False
 
 
 def leave(pushes: Pushes) -> None:
@@ -40,20 +49,60 @@ def _open_clients() -> list[Client]:
             return [*clients]
 
 
-def _drain_all() -> bool:
-    finish_snapshots(None)
-    return drain([client._pushes for client in _open_clients()] + list(_left))
+def fail(why: object) -> None:
+    """Reports a failure that cannot be raised, and remembers it for the exit status."""
+    global _has_failed
+    _has_failed = True
+    line = f"{why}; the exit status is {FAILED}: call flush to get errors, or close(force=True)"
+    with contextlib.suppress(RuntimeWarning):  # the program may have made it an error
+        warnings.warn(line, RuntimeWarning, stacklevel=2)
+
+
+def _finish() -> bool:
+    """Waits for all background work, until its deadlines or Ctrl-C. Returns whether it is done."""
+    every = [client._pushes for client in _open_clients()] + list(_left)
+    errors: list[object] = []
+    try:
+        for pushes in every:
+            pushes.wait()
+        errors += finish_snapshots(None)
+    except BaseException as error:  # from the handler of a signal
+        errors.append(f"the wait for background work was ended by {error!r}")
+    if calls := [call for pushes in every for call in pushes.take_unconfirmed()]:
+        errors.append(not_confirmed(calls))
+    for why in errors:
+        fail(why)
+    return not errors
 
 
 @atexit.register
 def _end() -> None:
     """Waits for background work, and closes the clients, when the interpreter exits."""
-    answered = _drain_all()
+    is_done = _finish()
     for client in _open_clients():
-        if answered:
-            client.close()
+        if is_done:
+            client.close(force=True)  # a daemon thread may still be pushing
         else:
             client._abandon()
+    clients.clear()
+    _left.clear()
+
+
+class _FailingFlush:
+    """A stream whose last flush fails. An exit handler has no other way to set the status."""
+
+    def __init__(self, stream: Any) -> None:
+        self._stream, self._has_raised = stream, False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def flush(self, is_finalizing: Any = sys.is_finalizing) -> None:
+        if self._stream is not None:
+            self._stream.flush()
+        if is_finalizing() and not self._has_raised:
+            self._has_raised = True
+            raise OSError("background work has failed")
 
 
 class _AfterExitHandlers:
@@ -64,42 +113,44 @@ class _AfterExitHandlers:
     def __del__(self) -> None:
         # Workers of `multiprocessing` release those of their parent when they begin.
         if self.is_due:
+            _finish()  # a later handler may have connected
+            if _has_failed:
+                sys.stderr = _FailingFlush(sys.stderr)
             _mneme.end_callbacks()
 
 
 atexit.register(setattr, _AfterExitHandlers(), "is_due", True)
 
 
-def watch_worker() -> None:
-    """Workers of `multiprocessing` may end without exit handlers, but run finalizers of theirs."""
-    global _worker
-    if "billiard" in sys.modules or "rq" in sys.modules:
-        _wrap_exit()
-    workers = sys.modules.get("multiprocessing.process")
-    if _worker == os.getpid() or workers is None or workers.parent_process() is None:
+def watch() -> None:
+    """Prepares the ways in which a process with background work may end without exit handlers."""
+    global _is_watched
+    if _is_watched:
         return
-    from multiprocessing.util import Finalize
-
-    _worker = os.getpid()
-    # After all others: they may push, too.
-    Finalize(None, _drain_all, exitpriority=-100)
+    _wrap_exit()
+    workers = sys.modules.get("multiprocessing.process")
+    if _is_forked or "billiard" in sys.modules or (workers and workers.parent_process()):
+        _is_watched = True
+        _mneme.finish_pushes_at_sigterm()
 
 
 @functools.cache
 def _wrap_exit() -> None:
-    """The children of RQ and of Celery's pool, billiard, end by `os._exit`. RQ has no hook."""
+    """Forked children end by `os._exit`, among them those of `multiprocessing`, Celery and RQ."""
     end = os._exit
 
-    def drain_and_end(status: int) -> NoReturn:
+    def finish_and_end(status: int) -> NoReturn:
         try:
-            _drain_all()
+            _finish()
         finally:
-            end(status)
+            end(status or FAILED * _has_failed)
 
-    os._exit = drain_and_end
+    os._exit = finish_and_end
 
 
 def _in_child() -> None:
+    global _has_failed, _is_forked, _is_watched
+    _has_failed, _is_forked, _is_watched = False, True, False
     _mneme.reseed()
     for client in _open_clients():
         client._pushes.forget()

@@ -13,7 +13,6 @@ import json
 import os
 import threading
 import time
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -52,7 +51,7 @@ class Created:
 class PendingSnapshot:
     """A snapshot whose points are fixed, and whose files are being written.
 
-    Closing the client waits for it, and warns if it has failed and no `wait` has raised that.
+    Closing the client waits for it, and raises its error if no `wait` has raised that.
     """
 
     def __init__(self, link: _mneme.Link, native: _mneme.PendingSnapshot) -> None:
@@ -61,6 +60,7 @@ class PendingSnapshot:
         self._process = os.getpid()
         self._lock = threading.Lock()
         self._outcome: Created | MnemeError | None = None
+        self._is_cancelled = False
         _unreported.add(self)
 
     @property
@@ -74,6 +74,7 @@ class PendingSnapshot:
 
     def cancel(self) -> None:
         """Gives the snapshot up, unless it is nearly complete. Its files are removed."""
+        self._is_cancelled = True
         self._native.cancel()
 
     def wait(self, timeout: float | None = None) -> Created:
@@ -102,14 +103,17 @@ class PendingSnapshot:
 _unreported: set[PendingSnapshot] = set()
 
 
-def finish_snapshots(link: _mneme.Link | None) -> None:
-    """Waits for the unreported snapshots of one client or of all, and warns of failed ones."""
+def finish_snapshots(link: _mneme.Link | None) -> list[MnemeError]:
+    """Waits for the unreported snapshots of one client or of all, and returns their errors."""
+    errors = []
     for snapshot in list(_unreported):
         if snapshot._process == os.getpid() and link in (None, snapshot._link):
             try:
                 snapshot.wait()
             except MnemeError as error:
-                warnings.warn(str(error), RuntimeWarning, stacklevel=3)
+                if not snapshot._is_cancelled:
+                    errors.append(error)
+    return errors
 
 
 def _names(tables: Tables | None) -> list[str]:

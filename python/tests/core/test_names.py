@@ -280,7 +280,7 @@ def test_the_warning_of_a_push_unsent_at_close_names_the_catalogue(hung) -> None
 
     asyncio.run(push())
     with pytest.warns(RuntimeWarning, match="the catalogue does not answer"):
-        hung.close()
+        hung.close(force=True)
 
 
 def test_a_closed_client_refuses_a_push_from_an_event_loop_at_once(nodes) -> None:

@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import pickle
 import signal
+import subprocess
 import sys
 import time
 from typing import Any
@@ -14,7 +15,7 @@ from typing import Any
 import mneme
 import numpy as np
 import pytest
-from programs import freeze, run, start
+from programs import environment, freeze, run, start
 
 
 @pytest.fixture(scope="module")
@@ -266,23 +267,92 @@ def test_exit_with_daemon_threads_in_calls(table: mneme.Table, keys: str) -> Non
         assert (ended.code, ended.err) == (0, "")
 
 
-def test_exit_while_the_servers_are_silent(own_cluster: mneme.Embedded) -> None:
-    """The process reports that it cannot flush, and exits without waiting for the deadline."""
-    own_cluster.create_table("processes", dim=1, optimizer="sgd")
-    program = """
-    table.pull([1])
+@pytest.mark.parametrize(("outcome", "code"), [("return", 0), ("deadline", 120), ("Ctrl-C", 120)])
+def test_exit_while_the_servers_are_silent(own_cluster, outcome: str, code: int) -> None:
+    """The process waits for its push, and fails if that is not applied."""
+    table = own_cluster.create_table("processes", dim=1, optimizer=None)
+    program = f"""
+    table.push([1], [[0.0]], mode="add")
     print("ready", flush=True)
     input()  # the servers have been stopped
-    table.push_async([1], [[1.0]], deadline=600)
+    table.push_async([1], [[1.0]], mode="add", deadline={1 if outcome == "deadline" else 600})
+    timer = threading.Timer(2, print, ["waits"], {{"flush": True}})
+    timer.daemon = True
+    timer.start()
     """
     with start(own_cluster, BEGIN + program) as process:
-        assert process.stdout is not None and process.stdout.readline() == "ready\n"
+        assert process.stdout.readline() == "ready\n"
         freeze(own_cluster._process)
         try:
-            _, err = process.communicate("\n", timeout=60)
+            print(file=process.stdin, flush=True)
+            if outcome != "deadline":
+                assert process.stdout.readline() == "waits\n"
+            if outcome == "return":
+                own_cluster._process.send_signal(signal.SIGCONT)
+            elif outcome == "Ctrl-C":
+                process.send_signal(signal.SIGINT)
+            _, err = process.communicate(timeout=60)
         finally:
             own_cluster._process.send_signal(signal.SIGCONT)
-    assert (process.returncode, "was not confirmed" in err) == (0, True), err
+    assert (process.returncode, "was not confirmed" in err) == (code, code != 0), err
+    assert code or table.pull([1]) == 1
+
+
+@pytest.mark.parametrize(
+    ("end", "code"),
+    [
+        ("pass", 120),
+        ("os._exit(0)", 120),
+        ("del client, table, call", 120),
+        ("with client: sys.exit(0)", 120),
+        ("client.close()", 1),
+        ("client.close(force=True)", 0),
+        ("call.cancel()", 0),
+        ("with contextlib.suppress(mneme.MnemeError): client.flush()", 0),
+        ("with contextlib.suppress(mneme.MnemeError): call.result()", 0),
+    ],
+)
+def test_a_failure_that_the_program_has_not_seen_sets_its_status(table, end, code) -> None:
+    program = f"""
+    import contextlib, os
+    call = table.push_async([1], [[float("nan")] * 2])
+    print("ends", flush=True)
+    {end}
+    """
+    ended = run(table._client, BEGIN + program)
+    assert ended.code == code and (not code or "not finite" in ended.err), ended
+
+
+WRITERS = """
+import mneme, multiprocessing, numpy as np, os, signal, sys
+def write(part):
+    table = mneme.connect(deadline=60).table(sys.argv[1])
+    table.push_async(np.arange(20_000) + part * 20_000, np.ones((20_000, 16)), mode="assign")
+if __name__ == "__main__" and sys.argv[2] in multiprocessing.get_all_start_methods():
+    with multiprocessing.get_context(sys.argv[2]).Pool(2) as pool:
+        pool.map(write, range(4))
+elif __name__ == "__main__":
+    if os.fork() == 0:
+        if sys.argv[2] == "handler":
+            signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+        list(map(write, range(4)))
+        os._exit(0) if sys.argv[2] == "_exit" else os.kill(os.getpid(), signal.SIGTERM)
+        signal.pause()
+    print(os.waitstatus_to_exitcode(os.wait()[1]), end="")
+"""
+
+
+@pytest.mark.parametrize(
+    ("how", "printed"),
+    [("fork", ""), ("spawn", ""), ("_exit", "0"), ("kill", "-15"), ("handler", "7")],
+)
+def test_a_child_that_is_ended_finishes_its_pushes(cluster, name, tmp_path, how, printed) -> None:
+    table = cluster.create_table(name, dim=16, optimizer=None, durability="memory")
+    (tmp_path / "writers.py").write_text(WRITERS)
+    command = [sys.executable, tmp_path / "writers.py", name, how]
+    out = subprocess.check_output(command, env=environment(cluster), text=True, timeout=120)
+    assert (out, len(table)) == (printed, 80_000)
+    cluster.drop(name)
 
 
 def test_the_embedded_cluster_ends_with_its_parent(cluster: mneme.Embedded) -> None:

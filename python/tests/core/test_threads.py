@@ -117,8 +117,7 @@ def test_background_pushes_wait_at_a_bound_in_bytes(own_cluster, monkeypatch) ->
         own_cluster._process.send_signal(signal.SIGCONT)
 
 
-def test_a_flush_fails_if_a_close_gives_up_its_push(own_cluster, monkeypatch) -> None:
-    monkeypatch.setattr(mneme.calls, "QUIET_S", 0.01)
+def test_a_flush_fails_if_a_close_gives_up_its_push(own_cluster) -> None:
     table = own_cluster.create_table("t", dim=1, durability="memory")
     freeze(own_cluster._process)
     call = table.push_async([1], [[1.0]], deadline=30)
@@ -126,8 +125,7 @@ def test_a_flush_fails_if_a_close_gives_up_its_push(own_cluster, monkeypatch) ->
 
     def close_meanwhile(_timeout):
         call._job = job
-        with pytest.warns(RuntimeWarning):
-            mneme.calls.drain([own_cluster._pushes])
+        assert own_cluster._pushes.take_unconfirmed() == [call]
         job.cancel()
         job.wait()
 
