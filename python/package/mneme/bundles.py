@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from mneme import _mneme, words
+from mneme.calls import Pushes
 from mneme.errors import InvalidError, MnemeError, NoTableError, NotPermittedError, QuotaError
 from mneme.table import Table
 
@@ -202,9 +203,11 @@ class OpenBundleVersion:
     #: `BUNDLE.NUMBER`. Name each of its tables by this, a dot and a short name.
     prefix: str
 
-    def __init__(self, link: _mneme.Link, options: dict[str, Any]) -> None:
+    def __init__(
+        self, link: _mneme.Link, options: dict[str, Any], _pushes: Pushes | None = None
+    ) -> None:
         self._native, self._options, self._has_ended = _mneme.BundleLink(link), options, False
-        self._is_discarded = False
+        self._is_discarded, self._pushes = False, _pushes or Pushes()
         self.number = self._native.begin(options)
         self.prefix = f"{options['bundle']}.{self.number}"
 
@@ -218,6 +221,11 @@ class OpenBundleVersion:
         if self._has_ended:
             return
         if kind is None:
+            try:
+                self._pushes.flush_version(self.prefix)
+            except BaseException as failure:
+                self.__exit__(type(failure), failure, None)
+                raise
             self._native.commit_or_discard(self._options, self.number)
         else:
             with contextlib.suppress(MnemeError):  # `mneme status` shows the open version
@@ -228,6 +236,7 @@ class OpenBundleVersion:
         """Commits the version, as `Client.commit_bundle` does. If that fails, it stays open."""
         options = {**self._options, "force": force or self._options["force"]}
         self._has_ended = True  # also if it fails, so that the end of a `with` drops nothing
+        self._pushes.flush_version(self.prefix)
         self._native.commit(options, self.number, False)
 
     def discard(self) -> None:
@@ -241,6 +250,7 @@ class Bundles:
     """The calls of `Client` that concern bundles. `TENANT/BUNDLE` names one of another tenant."""
 
     _link: _mneme.Link
+    _pushes: Pushes
     #: The bundles that it has opened, each with its present readers.
     _bundles: dict[str, set[weakref.ref[Bundle]]]
 
@@ -290,7 +300,7 @@ class Bundles:
         """
         options = _options(name, reuse, without, label, force)
         options |= _begin_options(note, number, writers, replace_open, replace_open_after)
-        return OpenBundleVersion(self._link, options)
+        return OpenBundleVersion(self._link, options, self._pushes)
 
     def commit_bundle(
         self,
@@ -312,6 +322,7 @@ class Bundles:
         was lost with the catalogue.
         """
         options = _options(name, reuse, without, label, force)
+        self._pushes.flush_version(f"{name}.{words.number(number)}")
         _mneme.BundleLink(self._link).commit(options, words.number(number), adopt)
 
     def publish_bundle(

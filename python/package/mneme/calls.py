@@ -213,7 +213,7 @@ class Pushes:
     def flush(self, table: str | None, timeout: float | None) -> None:
         """Waits for all (of a table), then raises the first unreported error."""
         until = None if timeout is None else time.monotonic() + timeout
-        mine = [call for call, name in self._calls.copy().items() if table in (None, name)]
+        mine = [call for call, name in self._calls.copy().items() if _is_named(name, table)]
         # They stay on the list: after a timeout or Ctrl-C the next flush must wait for them too.
         for call in mine:
             call._job.wait(None if until is None else max(0.0, until - time.monotonic()))
@@ -234,6 +234,13 @@ class Pushes:
             if not call.done() and (names is None or without_tenants([name]) <= names):
                 call._job.wait()
 
+    def flush_version(self, prefix: str) -> None:
+        """`flush` for the tables of a bundle's version, which must be whole at its commit."""
+        start = prefix.rpartition("/")[2] + "."
+        for name in set(self._calls.copy().values()):
+            if name.rpartition("/")[2].startswith(start):
+                self.flush(name, None)
+
     def take_unconfirmed(self) -> list[Call[_mneme.Pushed]]:
         """Drops all. Returns those that run, or whose error the program neither got nor caused."""
         mine = [call for call in self._calls.copy() if self._calls.pop(call, None)]
@@ -250,6 +257,11 @@ class Pushes:
             if call.done() and self._needs_no_report(call):
                 self._calls.pop(call, None)
         return not self._calls
+
+
+def _is_named(name: str, wanted: str | None) -> bool:
+    """Either name may lack its tenant. `None` stands for all tables."""
+    return wanted is None or f"/{name}".endswith(f"/{wanted}") or wanted.endswith(f"/{name}")
 
 
 def not_confirmed(calls: list[Call[_mneme.Pushed]]) -> str:

@@ -500,6 +500,7 @@ class Client(Bundles, Caches):
         pairs = [
             (to, of if isinstance(of, str) else of._checked_name()) for to, of in sources.items()
         ]
+        self._pushes.wait(name for pair in pairs for name in pair)
         for _, origin in pairs:
             self._pushes.flush(origin, None)
         options: dict[str, Any] = {"through": through, "tier": tier, "nodes": _nodes(nodes)}
@@ -569,6 +570,7 @@ class Client(Bundles, Caches):
             ),
             "deadline": deadline,
         }
+        self._pushes.wait([name])
         return versions.begin(self, name, like, keys, values, options)
 
     def import_file(
@@ -680,6 +682,7 @@ class Client(Bundles, Caches):
             "tier": tier,
             "deadline": deadline,
         }
+        self._pushes.wait([name])
         deleted = keys_to_delete(delete_keys)
         report = json.loads(_mneme.import_file(self._link, name, os.fspath(path), options, deleted))
         report["warnings"] = files.warn(report.get("warnings", ()), stacklevel=3)
@@ -694,7 +697,7 @@ class Client(Bundles, Caches):
         a repository. `deadline` is that of each step, in seconds.
         """
         shutdown.watch()
-        return Snapshots(self._link, place, deadline)
+        return Snapshots(self._link, place, deadline, self._pushes)
 
     @property
     def repositories(self) -> Repositories:
@@ -703,6 +706,7 @@ class Client(Bundles, Caches):
 
     def list(self) -> Sequence[dict[str, Any]]:
         """The tables that this client may read: as `mneme table list --json`."""
+        self._pushes.wait()
         return [*json.loads(self._link.list_tables())]
 
     def describe(self, name: str) -> dict[str, Any]:
@@ -710,6 +714,7 @@ class Client(Bundles, Caches):
 
         Raises `NoTableError`.
         """
+        self._pushes.wait([name])
         return dict(json.loads(self._link.describe(name)))
 
     def status(self) -> dict[str, Any]:
@@ -732,8 +737,7 @@ class Client(Bundles, Caches):
         It waits `timeout` seconds, or the client's deadline, for the table's views to be closed,
         and then raises an error that names their holders. `force` makes the views invalid.
         """
-        # An earlier push by name must not open a later table of this name.
-        self._pushes.deferred.wait(self._link, [name], None)
+        self._pushes.wait([name])
         views.drop(self._link, name, force, timeout)
 
     def erase(
@@ -760,6 +764,7 @@ class Client(Bundles, Caches):
         """
         if keys is None:
             raise TypeError("keys: give an array or a list of keys")
+        self._pushes.wait()  # the name of a bundle stands for many tables
         given = [tables] if isinstance(tables, (str, Table)) else tables
         names = [own._checked_name() if isinstance(own, Table) else own for own in given]
         wanted = keys_to_delete(keys, "keys"), hash_ids
@@ -795,6 +800,7 @@ class Client(Bundles, Caches):
         """
         if hard and level is not None:
             raise InvalidError("hard=True only applies to a revocation: give level=None")
+        self._pushes.wait([name])
         unreached = self._link.grant(name, principal, level)
         if hard:
             self.table(name).compact(wait=True)

@@ -176,6 +176,7 @@ def import_checkpoint(
         replace_previous=replace_previous,
     )
     link = client._link
+    client._pushes.wait([name])
     report = json.loads(_mneme.import_engram(link, name, os.fspath(path), text, version, deadline))
     for line in report.get("warnings", ()):
         warnings.warn(line, stacklevel=2)

@@ -1,7 +1,6 @@
 """Snapshots: checkpoints of training, backups, and deltas for serving.
 
 snapshots = client.snapshots("./checkpoints")
-client.flush()
 pending = snapshots.begin(["users", "items"], name="step-100", since="latest")
 ...  # training goes on
 pending.wait()
@@ -18,6 +17,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from mneme import _mneme, files, notices, words
+from mneme.calls import Pushes
 from mneme.errors import DeadlineError, InvalidError, MnemeError
 from mneme.table import Table, after_reset
 
@@ -144,14 +144,14 @@ class Snapshots:
     """
 
     def __init__(
-        self, link: _mneme.Link, place: str | os.PathLike[str], deadline: float | None
+        self, link: _mneme.Link, place: str | os.PathLike[str], deadline: float | None, _pushes: Pushes | None = None
     ) -> None:
         if not isinstance(place, str):
             place = os.path.join(os.path.abspath(files.local_path("place", place)), "")
         self._native = _mneme.Snapshots(link, place, deadline)
         #: The options of the bundle's version that `restore` makes, for `Client.publish_bundle`.
         self._into: dict[str, Any] | None = None
-        self._link = link
+        self._link, self._pushes = link, _pushes or Pushes()
 
     def __repr__(self) -> str:
         return f"<mneme.Snapshots in {self._native.place()}>"
@@ -168,7 +168,7 @@ class Snapshots:
         """Begins a snapshot, and returns as soon as the point of every shard is fixed.
 
         It has every push that was acknowledged before the call, and none that is made afterwards.
-        Call `Client.flush` first if there are background pushes. `name` must be new; by default it
+        The client's background pushes are waited for first. `name` must be new; by default it
         is made from the time. With `since` only the rows that differ from that snapshot are
         written; "latest" gives a full snapshot if there is none yet, and every `full_every`-th time
         (14), so that deleted rows go with the snapshots before it.
@@ -176,6 +176,7 @@ class Snapshots:
         Files in a directory are private to their owner. `group` shares the directory with a group
         of users, who may then read, add and delete its snapshots, also later ones.
         """
+        self._pushes.wait(_names(tables))
         begun = self._native.begin(_names(tables), name, since, _group(group), _every(full_every))
         return PendingSnapshot(self._link, begun)
 
@@ -193,6 +194,7 @@ class Snapshots:
         It is taken again, up to four times, if pushes had to wait for it too long, or if a node
         fails or a shard moves meanwhile. The result's `warnings` say so.
         """
+        self._pushes.wait(_names(tables))
         report = self._native.create(_names(tables), name, since, _group(group), _every(full_every))
         return Created(**json.loads(report))
 
@@ -213,6 +215,7 @@ class Snapshots:
         If a table cannot be taken, the snapshot has the others, and `SnapshotError` names it.
         """
         kept = None if keep is None else _count("keep", keep)
+        self._pushes.wait()
         report = self._native.create_all(name, since, _group(group), _every(full_every), kept)
         return dict(json.loads(report))
 
@@ -284,6 +287,7 @@ class Snapshots:
             "nodes": None if nodes is None else _count("nodes", nodes),
             "tier": tier,
         }
+        self._pushes.wait()
         report = dict(json.loads(self._native.restore(name, options, self._into)))
         for call in after_reset:
             call()

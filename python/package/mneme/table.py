@@ -145,6 +145,11 @@ class Table(_mneme.Table):
     def _fenced_at(self, reset: int) -> Table:
         return Table(self._client, self.name, True, self.max_staleness or 0, self, reset)
 
+    def _checked_name(self) -> str:
+        """The name for a call on the whole table, which follows the client's background pushes."""
+        self._client._pushes.wait([self.name])
+        return super()._checked_name()
+
     def _shape(self) -> dict[str, Any]:
         """`describe` without the counts. A bundle's table is fixed, so that needs no request."""
         return dict(json.loads(self._settings())) if self._is_of_bundle else self.describe()
@@ -289,6 +294,7 @@ class Table(_mneme.Table):
         comes. `deadline` is that of each piece, in seconds. With `partial` it leaves out the shards
         that are lost, out of service or on dead nodes; `describe` shows these.
         """
+        self._client._pushes.wait([self.name])
         yield from self._pieces(self.begin_scan(deadline, partial), rows_max)
 
     def _pieces(self, scan: _mneme.Scan, rows_max: int) -> Iterator[tuple[Array, Array]]:
@@ -309,10 +315,12 @@ class Table(_mneme.Table):
         itself is an Arrow stream with these columns, so `polars.DataFrame(table)` and DuckDB read
         it directly.
         """
+        self._client._pushes.wait([self.name])
         schema = arrow.schema_of(self)
         return [arrow.Partition(at, schema, self, own) for at, own in enumerate(self._partitions())]
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        self._client._pushes.wait([self.name])
         self._partitions()  # refuses a table that is half restored
         schema = arrow.schema_of(self)
         batches = arrow.batches(schema, self.scan(arrow.BATCH_ROWS))
@@ -348,7 +356,7 @@ class Table(_mneme.Table):
         """Where a key's row is, and what every path to it costs: as `mneme where --json`."""
         if isinstance(key, str) and self.key_type == "string":
             return {**self.where(_mneme.string_key(key)), "key": key}
-        self._checked_name()
+        super()._checked_name()
         found: dict[str, Any] = json.loads(self.locate(arrays.key(key)))
         return {**found, "key": int(found["key"])}
 

@@ -264,6 +264,7 @@ class VersionJob:
             one, last = ([own.key, *own.values] for own in (choices[0], choices[-1]))
             line = f"some rows are from the columns {one}, and others from {last}"
             raise arrays.invalid(f"{line}: name them with keys= and values=", self._name)
+        self._client._pushes.wait([self._name])
         link, wanted = self._client._link, self._wanted
         first = choices[0] if choices else Choice("", (), (), ())
         defined = wanted.get("meaning", {})

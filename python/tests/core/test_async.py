@@ -216,3 +216,38 @@ def test_results_without_an_event_loop(table: mneme.Table) -> None:
     assert call.result(10).tolist() == [[[1, 1], [2, 2]]]
     assert call.done()
     assert call.result() is call.result()
+
+
+def _saved(client, table, folder):
+    return client.snapshots(folder).create(table.name).rows
+
+
+WHOLE = {
+    "len": lambda client, table, folder: len(table),
+    "describe": lambda client, table, folder: client.describe(f"default/{table.name}")["rows"],
+    "scan": lambda client, table, folder: sum(len(keys) for keys, _ in table.scan()),
+    "export": lambda client, table, folder: table.export_file(folder / "rows.npz").rows,
+    "snapshot": _saved,
+    "erase": lambda client, table, folder: client.erase(table.name, [0]) and len(table) + 1,
+    "set": lambda client, table, folder: table.set(max_rows=1) or len(table),
+}
+
+
+@pytest.mark.parametrize("call", WHOLE)
+def test_a_call_on_a_whole_table_follows_background_pushes(cluster, name, tmp_path, call) -> None:
+    table = cluster.create_table(name, dim=16, optimizer=None, durability="memory")
+    rows = np.ones((20_000, 16), np.float32)
+    for first in reversed(range(0, 200_000, len(rows))):
+        table.push_async(np.arange(first, first + len(rows)), rows, mode="assign")
+    found = WHOLE[call](cluster, table, tmp_path)
+    table.flush()
+    assert found == len(table) + (call == "erase") == 200_000
+    cluster.drop(name)
+
+
+def test_a_bundle_is_not_committed_without_a_background_push(cluster, name) -> None:
+    with pytest.raises(mneme.NotFiniteError), cluster.begin_bundle(name, label="live") as version:
+        table = cluster.create_table(f"{version.prefix}.items", dim=1)
+        table.push([1], [[1.0]])
+        table.push_async([2], [[float("nan")]])
+    assert not [own for own in cluster.list() if own["name"].startswith(f"{name}.")]
