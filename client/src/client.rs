@@ -195,10 +195,12 @@ impl Client {
             spec.tenant.clone_from(&self.0.cluster.config.tenant);
         }
         let mut spec = spec.with_name_split();
+        let takes_any_rounding = options.rounding.is_none() && spec.rounding == Default::default();
+        spec.rounding = options.rounding_for(&spec);
         spec.validate().map_err(Refusal::from)?;
         let deadline = self.0.cluster.deadline(None) + initialization_time(&spec);
         let mut settings = options.table_options_for(&spec).map_err(Refusal::from)?;
-        let wanted = spec.clone();
+        let mut wanted = spec.clone();
         settings.set_tier(&mut spec, wanted.tier);
         // An optimizer implies a mutable table, which the tier `disk` refuses.
         let to_load = options.to_load || settings.on_disk && spec.optimizer == Optimizer::None;
@@ -219,7 +221,11 @@ impl Client {
                 let request = CatalogueRequest::GetMap { table };
                 let map = self.0.cluster.ask_map(request, deadline).await?;
                 let copies = options.replicas.unwrap_or(1);
-                check_same(&self.0.open(&map)?.map(), &wanted, copies, options.padded)?;
+                let found = self.0.open(&map)?.map();
+                if takes_any_rounding {
+                    wanted.rounding = found.spec.rounding;
+                }
+                check_same(&found, &wanted, copies, options.padded)?;
                 map
             }
             map => {

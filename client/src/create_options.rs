@@ -2,7 +2,7 @@
 
 use mneme_proto::engram::EngramModel;
 use mneme_proto::retention::Retention;
-use mneme_proto::schema::{SchemaError, TableSpec};
+use mneme_proto::schema::{Optimizer, Rounding, SchemaError, TableSpec};
 use mneme_proto::table_options::{RowSeed, TableOptions};
 
 #[cfg(doc)]
@@ -21,6 +21,7 @@ pub struct CreateOptions {
     pub(crate) exist_ok: bool,
     pad_ends_text: Option<bool>,
     row_seed: Option<RowSeed>,
+    pub(crate) rounding: Option<Rounding>,
     pub(crate) replicas: Option<u32>,
     min_replicas: Option<u32>,
     nodes: Option<u32>,
@@ -76,6 +77,10 @@ impl CreateOptions {
         /// seed came from. By default initial rows depend on the spec's seed and on the table's
         /// name.
         pub const fn row_seed(seed: Option<RowSeed>) => seed;
+        /// Sets the table's rounding, in place of the spec's. Without it, a new table of narrow
+        /// floats with an optimizer and no master copy rounds stochastically, because rounding to
+        /// nearest would lose its small steps. One that exists keeps its rule.
+        pub const fn rounding(rounding: Option<Rounding>) => rounding;
         /// Sets the number of copies of each shard, each on a node of its own. The default is 1.
         /// With two or more, the table loses no acknowledged push and is served while any one node
         /// fails.
@@ -115,6 +120,17 @@ impl CreateOptions {
         options.nodes = positive(TableOptions::NODES, self.nodes)?;
         options.validate()?;
         Ok(options)
+    }
+
+    /// The rounding of a new table.
+    pub(crate) fn rounding_for(&self, spec: &TableSpec) -> Rounding {
+        let is_narrow = spec.schema.is_float() && !spec.schema.is_f32();
+        let loses_steps = is_narrow && spec.optimizer != Optimizer::None && !spec.master;
+        match self.rounding {
+            Some(rounding) => rounding,
+            None if loses_steps && !self.to_load => Rounding::Stochastic,
+            None => spec.rounding,
+        }
     }
 
     /// [`CreateOptions::table_options`] with the defaults that depend on the spec.

@@ -204,7 +204,9 @@ impl Link {
         expected_rows: Option<u64>,
         exist_ok: bool,
     ) -> PyResult<()> {
-        let wanted = Wanted::from_json(wanted).and_then(Wanted::into_spec);
+        let wanted = Wanted::from_json(wanted);
+        let rounding = wanted.as_ref().ok().and_then(|own| own.rounding);
+        let wanted = wanted.and_then(Wanted::into_spec);
         let (spec, retention) =
             wanted.map_err(|error| errors::of_client(py, None, &error.into()))?;
         let name = spec.name.clone();
@@ -222,6 +224,7 @@ impl Link {
                 .nodes(nodes)
                 .expected_rows(expected_rows)
                 .exist_ok(exist_ok)
+                .rounding(rounding)
                 .retention(retention);
             client.create_table_with(spec, options).map(drop)
         })

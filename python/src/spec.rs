@@ -26,7 +26,7 @@ pub struct Wanted {
     seed: u64,
     default: f32,
     padding_key: Option<u64>,
-    rounding: Rounding,
+    pub rounding: Option<Rounding>,
     master: bool,
     durability: String,
     tier: String,
@@ -84,7 +84,6 @@ impl Wanted {
         spec.rdma_reads = self.rdma_reads;
         spec.default_value = self.default;
         spec.padding_key = self.padding_key;
-        spec.rounding = self.rounding;
         spec.master = self.master;
         spec.tier = self.tier.parse()?;
         spec.durability = self.durability.parse()?;

@@ -208,6 +208,9 @@ fn parse_element(token: &str, dtype: Dtype, out: &mut Vec<u8>) -> Result<(), Str
             let at = out.len();
             out.resize(at + size, 0);
             narrow(dtype, &[value], &mut out[at..]);
+            if value.is_finite() && !all_finite(dtype, &out[at..]) {
+                return Err(format!("{token} is out of range of {dtype}"));
+            }
         }
     }
     Ok(())

@@ -310,7 +310,7 @@ class Client(Bundles, Caches):
         seed: int = 1,
         default: float = 0.0,
         padding_key: int | None = None,
-        rounding: Literal["nearest", "stochastic"] = "nearest",
+        rounding: Literal["nearest", "stochastic"] | None = None,
         master: bool = False,
         engram: Mapping[str, Any] | None = None,
         max_rows: int | None = None,
@@ -345,7 +345,8 @@ class Client(Bundles, Caches):
         `init` makes new rows ("zeros", "constant:V", "uniform:A:B", "normal:MEAN:STD", with
         `seed`); `default` fills the row that an absent key reads as; `padding_key` always
         reads as zeros and ignores pushes. `rounding="stochastic"` and `master=True` keep small
-        updates of rows narrower than f32. Pushes that would add more than `max_rows` rows or take
+        updates of rows narrower than f32. The first is the default of a new table with an optimizer
+        and no master copy. Pushes that would add more than `max_rows` rows or take
         more than `max_bytes` of memory are refused. `engram` is for `mneme.engram.create_table`.
         With `durability="memory"` pushes wait for no disk, and rows end with their node's process.
         `tier` is the memory that the rows lie in. With "disk" the table waits for a sealed version.

@@ -159,3 +159,36 @@ def test_subnormals_survive_in_this_thread(table: mneme.Table) -> None:
     """No call leaves the processor flushing subnormals to zero."""
     table.push([60], np.ones((1, 4), "f4"))
     assert np.float32(1e-45) * np.float32(1) != 0
+
+
+@pytest.mark.parametrize(("dtype", "large"), [("f16", 7e4), ("bf16", 3.4e38), ("f8e4m3", 500)])
+@pytest.mark.parametrize("is_mixed", [False, True])
+def test_an_assign_that_overflows_is_refused(cluster, name, dtype, large, is_mixed) -> None:
+    planes = [("a", "f32" if is_mixed else dtype, 1), ("b", dtype, 1)]
+    table = cluster.create_table(name, planes=planes, optimizer=None)
+    rows = np.array([[1, np.nan], [np.nan, -large]], np.float32)
+    with pytest.raises(mneme.NotFiniteError, match="table's dtype") as caught:
+        table.push([5, 6], rows, mode="assign")
+    assert (caught.value.key, caught.value.index, len(table)) == (6, 1, 0)
+    table.push([5], rows[:1], mode="assign")
+
+
+def test_a_narrow_table_keeps_small_steps_by_default(cluster, name, tmp_path) -> None:
+    def create(suffix, **options):
+        options = {"optimizer": "sgd", "durability": "memory", "exist_ok": True} | options
+        return cluster.create_table(name + suffix, dim=64, dtype="bf16", **options)
+
+    table = create("")
+    table.push([1], np.ones((1, 64)), mode="assign")
+    for _ in range(200):
+        table.push([1], np.ones((1, 64)), lr=0.001)
+    assert table.pull([1]).astype(np.float32).mean() == pytest.approx(0.8, abs=0.03)
+
+    create("-old", rounding="nearest")
+    cluster.snapshots(tmp_path).create(f"{name}-old")
+    cluster.snapshots(tmp_path).restore(rename=f"{name}-restored")
+    restored = cluster.table(f"{name}-restored")
+    for own in create("-old"), restored, create("-m", master=True), create("-n", optimizer=None):
+        assert own.describe()["rounding"] == "nearest"
+    with pytest.raises(mneme.InvalidError, match="rounding"):
+        create("-old", rounding="stochastic")

@@ -120,6 +120,7 @@ impl<'a> Target<'a> {
             .padded(stored.padded)
             .pad_ends_text(stored.pad_ends_text)
             .row_seed(Some(stored.row_seed))
+            .rounding(Some(spec.rounding))
             .retention(if is_sealed {
                 Default::default()
             } else {

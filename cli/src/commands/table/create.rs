@@ -78,9 +78,10 @@ pub struct CreateArgs {
     #[arg(long, value_name = "K=V", num_args = 1.., value_parser = parse_assignment,
           requires = "optimizer")]
     opt: Vec<(String, String)>,
-    /// How results are rounded to f16, bf16 or fp8 rows.
-    #[arg(long, value_enum, value_name = "HOW", default_value = "nearest")]
-    rounding: RoundingWord,
+    /// How results are rounded to f16, bf16 or fp8 rows. By default stochastic with an optimizer
+    /// and no master copy, and otherwise nearest.
+    #[arg(long, value_enum, value_name = "HOW")]
+    rounding: Option<RoundingWord>,
     /// Keep an f32 master copy of each row, so that small updates are not lost.
     #[arg(long, value_enum, value_name = "DTYPE")]
     master: Option<Master>,
@@ -223,7 +224,7 @@ impl CreateArgs {
             seed: self.seed,
             default_value: self.default.unwrap_or(0.0),
             padding_key: self.padding_key,
-            rounding: self.rounding.into(),
+            rounding: self.rounding.map(Into::into).unwrap_or_default(),
             master: self.master.is_some(),
             key_type: self.key_type,
             tier: self.tier,
@@ -258,6 +259,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         .options()
         .expected_rows(args.expected_rows)
         .exist_ok(args.exist_ok)
+        .rounding(args.rounding.map(Into::into))
         .retention(args.retention.retention()?)
         .padded(args.padded)
         .signed_keys(args.signed_keys)

@@ -131,7 +131,7 @@ pub(crate) fn merge(
     if let (Some(terms), Values::F32(rows), PushMode::Gradient) = (extras.terms, values, mode) {
         return sums::merge(router, keys, rows, terms);
     }
-    let (value_bytes, bytes) = payload(spec, mode, &extras, keys.len(), values)?;
+    let (value_bytes, bytes) = payload(spec, mode, &extras, keys, values)?;
     let id_bytes = ids.and_then(|ids| ids.iter().copied().map(listed_bytes).max());
     let key_bytes = 8 + value_bytes + id_bytes.unwrap_or(0);
     let sums = matches!(mode, PushMode::Gradient | PushMode::Add);
@@ -392,7 +392,7 @@ fn payload<'a>(
     spec: &TableSpec,
     mode: PushMode,
     extras: &Extras<'_>,
-    keys: usize,
+    keys: &[u64],
     values: Values<'a>,
 ) -> Result<(usize, Cow<'a, [u8]>), ClientError> {
     match (extras.assigned, mode, values) {
@@ -402,6 +402,7 @@ fn payload<'a>(
             let stride = RowShape::of(spec, false)
                 .with_usage(extras.with_usage)
                 .record_bytes();
+            let keys = keys.len();
             if keys > CALL_KEYS_MAX || rows.len() != keys * stride {
                 let found = format!("{} B", rows.len());
                 let wanted = format!("{keys} x {stride} B of rows with their state");
@@ -428,9 +429,10 @@ fn value_bytes(spec: &TableSpec, mode: PushMode) -> usize {
 fn bytes_of<'a>(
     spec: &TableSpec,
     mode: PushMode,
-    keys: usize,
+    given: &[u64],
     values: Values<'a>,
 ) -> Result<Cow<'a, [u8]>, ClientError> {
+    let keys = given.len();
     let shape = |found: String, wanted: String| ClientError::shape("the push", found, wanted);
     if keys > CALL_KEYS_MAX {
         let wanted = format!("at most {CALL_KEYS_MAX} a call");
@@ -470,7 +472,7 @@ fn bytes_of<'a>(
         return Ok(Cow::Borrowed(bytes));
     }
     if dtype == Dtype::F32 && schema.is_float() {
-        return Ok(Cow::Owned(narrowed(schema, bytes, keys)));
+        return narrowed(schema, bytes, given).map(Cow::Owned);
     }
     let wanted = match stored {
         Some(stored) => format!("{stored} numbers"),
@@ -479,20 +481,37 @@ fn bytes_of<'a>(
     Err(shape(format!("{dtype} numbers"), wanted))
 }
 
-/// Converts rows of f32 to the table's dtypes.
-fn narrowed(schema: &RowSchema, bytes: &[u8], keys: usize) -> Vec<u8> {
+/// Converts rows of f32 to the table's dtypes. A finite value must stay finite.
+fn narrowed(schema: &RowSchema, bytes: &[u8], keys: &[u64]) -> Result<Vec<u8>, ClientError> {
     let dim = schema.dim() as usize;
     let row_bytes = schema.row_bytes() as usize;
-    let mut rows = vec![0; keys * row_bytes];
+    let mut rows = vec![0; keys.len() * row_bytes];
     let mut values = vec![0.0; dim];
-    for (from, row) in bytes
+    let pairs = bytes
         .chunks_exact(dim * 4)
-        .zip(rows.chunks_exact_mut(row_bytes))
-    {
+        .zip(rows.chunks_exact_mut(row_bytes));
+    for (from, row) in pairs {
         widen(Dtype::F32, from, &mut values);
         schema.narrow_row(&values, row);
     }
-    rows
+    if schema.dtype().is_some_and(|dtype| all_finite(dtype, &rows)) {
+        return Ok(rows);
+    }
+    let pairs = bytes
+        .chunks_exact(dim * 4)
+        .zip(rows.chunks_exact(row_bytes));
+    for (index, (from, row)) in pairs.enumerate() {
+        schema.widen_row(row, &mut values);
+        let mut pairs = from.as_chunks().0.iter().zip(&values);
+        if pairs.any(|(given, kept)| f32::from_le_bytes(*given).is_finite() && !kept.is_finite()) {
+            return Err(ClientError::NonFinite {
+                what: "the value, rounded to the table's dtype,",
+                key: keys[index],
+                index,
+            });
+        }
+    }
+    Ok(rows)
 }
 
 /// Checks that every number of the push is finite.

@@ -104,6 +104,8 @@ def attach(
         raise ValueError(f'kind is {kind!r:.60}: give "dense" or "hashed"')
 
     given = {"optimizer": optimizer, "options": options, **table_options}
+    if words.dtype(given.get("dtype", "f32")) != "f32" and not given.get("master"):
+        given.setdefault("rounding", "stochastic")  # its optimizer may come with the first step
     flags = fresh, overwrite, serve, save_rows
     attachment = Attachment(client, prefix, limit, *flags, process_group, kind == "hashed", given)
     attachment.overlap, attachment.pool_at_nodes = overlap, pool_at_nodes
