@@ -85,3 +85,15 @@ def test_snapshots_begin_while_the_primaries_even_out(tmp_path: pathlib.Path) ->
             for _ in range(10):
                 assert snapshots.begin("t").wait().rows == 500
         assert planned.result()
+
+
+@pytest.mark.parametrize("path", ["auto", "local"])
+def test_a_description_outlasts_a_killed_node_of_this_host(path) -> None:
+    with mneme.dev(nodes=2, memory="dram:256MiB", deadline=60, path=path) as client:
+        node = client.start_node("doomed")
+        table = client.create_table("t", dim=1, replicas=2, shards=8, optimizer=None)
+        table.push(range(64), [[1.0]] * 64, mode="assign")
+        assert len(table) == 64
+        node.kill()
+        node.wait()
+        assert len(table) == 64

@@ -181,7 +181,10 @@ impl Begun {
         };
         self.failed(&error, hedged_at);
         let is_local = matches!(self.chosen, ChosenPath::Local(_));
-        let repeats = !is_local || *path == PathChoice::Auto && send.only_pulls();
+        // A push is retried by its dispatcher. Other calls have no retries of their own.
+        let is_push = matches!(send.kind, FrameKind::Push | FrameKind::Batch) && !send.only_pulls();
+        let may_leave_socket = *path == PathChoice::Auto || send.kind == FrameKind::Control;
+        let repeats = !is_local || may_leave_socket && !is_push;
         let is_rdma = matches!(self.chosen, ChosenPath::Rdma(..));
         let repeats = repeats && (is_rdma || !send.has_others || !first.is_terminated());
         let lost = match Exchanged::failed(error) {
