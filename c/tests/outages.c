@@ -24,7 +24,7 @@ static void warm_up(mneme_table *table) {
 
 static mneme_failed_push *kept;
 
-/* Gives failures up in every way. Two are left for the last close. */
+/* Gives failures up in every way. Two are left for the last close, so the status is 120. */
 static void give_up(void) {
     mneme_failed_push_close(kept);
     CHECK(mneme_flush(client, NULL));

@@ -55,6 +55,7 @@ pub(crate) struct ClusterLinks {
     pub(crate) overloads: Overloads,
     /// How many resets of its open tables the client has heard of.
     pub(crate) resets: AtomicU64,
+    pub(crate) switches: crate::switches::Switches,
     counts: Mutex<ClientCounts>,
     pub(crate) joint_counts: JointCounts,
     used_tenants: Mutex<BTreeSet<String>>,
@@ -91,6 +92,7 @@ impl ClusterLinks {
             joint_counts: JointCounts::new(),
             used_tenants: Mutex::default(),
             resets: AtomicU64::new(0),
+            switches: Default::default(),
             is_closed: AtomicBool::new(false),
             endpoint,
             config,

@@ -113,6 +113,7 @@ mod shared_map;
 mod signal;
 mod snapshots;
 mod stats;
+mod switches;
 mod table;
 mod task;
 mod tenants;

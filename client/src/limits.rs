@@ -252,6 +252,10 @@ pub const REFUSALS_BYTES: usize = 512 << 10;
 /// often. Probes cannot tell when that has ended, and each return makes all shards attach again.
 pub(crate) const DEVICE_PATH_RELAPSES: u32 = 4;
 
+/// How often a call that names a table several times is made while that table keeps switching
+/// versions. One repeat is nearly always enough.
+pub(crate) const CALL_REPEATS_MAX: u32 = 32;
+
 /// The most keys of one call, because their positions are 32-bit.
 pub const CALL_KEYS_MAX: usize = u32::MAX as usize;
 

@@ -68,11 +68,11 @@ struct Part {
     /// Whether its rows are pulled, because they were not pooled in place.
     is_pulled: bool,
     /// The bags that the nodes pool, so that their rows are not pulled.
-    at_nodes: Vec<BagsAtNodes>,
+    at_nodes: Option<BagsAtNodes>,
 }
 
-/// The pull of one output's sums.
-#[derive(Debug)]
+/// The sums of all outputs of a table. They are one pull, so that they have one version (I-8).
+#[derive(Debug, Default)]
 struct BagsAtNodes {
     ids: Vec<u64>,
     offsets: Vec<usize>,
@@ -274,13 +274,15 @@ impl Output {
 }
 
 impl BagsAtNodes {
-    fn write(mut self, output: &Output, mut out: Sums<'_>) {
-        self.offsets.push(self.ids.len());
-        let sums = self.sums.chunks_exact(output.dim);
-        for (bag, (sum, own)) in sums.zip(self.offsets.windows(2)).enumerate() {
+    /// Writes an output whose bags begin with the bag `first`.
+    fn write(&self, first: usize, output: &Output, mut out: Sums<'_>) {
+        let sums = self.sums.chunks_exact(output.dim).skip(first);
+        for (bag, sum) in sums.take(output.bags.count()).enumerate() {
             out.row(bag).copy_from_slice(sum);
             if output.bags.mode == Mode::Mean {
-                let divisor = (own[1] - own[0]).max(1) as f32;
+                let end = self.offsets.get(first + bag + 1).copied();
+                let ids = end.unwrap_or(self.ids.len()) - self.offsets[first + bag];
+                let divisor = ids.max(1) as f32;
                 out.row(bag).iter_mut().for_each(|sum| *sum /= divisor);
             }
         }
@@ -394,18 +396,24 @@ impl Batch {
         })
     }
 
-    /// Prepares the pulls of a table's sums. There are none if a bag needs more than its sum.
-    fn bags_at_nodes(&self, given: &Use<'_>, input: &Input) -> PyResult<Vec<BagsAtNodes>> {
+    /// Prepares the pull of a table's sums. There is none if a bag needs more than its sum.
+    fn bags_at_nodes(&self, given: &Use<'_>, input: &Input) -> PyResult<Option<BagsAtNodes>> {
         let all = input.outputs.iter().map(|at| &self.outputs[*at].bags);
         if input.opened.key_type != KeyType::U64 || !all.clone().all(Bags::is_plain_sum) {
-            return Ok(Vec::new());
+            return Ok(None);
         }
         let padding = given.padding_keys(KeyType::U64)?.numbers;
-        Ok(Vec::from_iter(all.map(|bags| {
+        let mut pull = BagsAtNodes::default();
+        for bags in all {
             let (ids, offsets) = bags.without_padding(&input.ids.numbers, &padding);
-            let sums = vec![0.0; bags.count() * given.dim];
-            BagsAtNodes { ids, offsets, sums }
-        })))
+            let first = pull.ids.len();
+            pull.offsets.extend(offsets.iter().map(|own| first + own));
+            pull.ids.extend(ids);
+        }
+        let numbers = pull.offsets.len() * given.dim;
+        check_room(given.table.py(), numbers * size_of::<f32>())?;
+        pull.sums = vec![0.0; numbers];
+        Ok(Some(pull))
     }
 
     /// Pulls the rows that are wanted, in one call per client. If pulls fail, raises the first
@@ -421,14 +429,14 @@ impl Batch {
             let own = left.extract_if(.., |(_, opened)| Arc::ptr_eq(&opened.live, &first.live));
             for ((part, given), opened) in own {
                 let (table, options) = (opened.table(py)?, given.pull_options());
-                if part.at_nodes.is_empty() {
+                let pull = if let Some(BagsAtNodes { ids, offsets, sums }) = &mut part.at_nodes {
+                    TablePull::sums(table, &*ids, offsets, sums)
+                } else {
                     let out = &mut part.rows.values[..part.keys.len() * part.rows.dim];
-                    pulls.push(TablePull::f32(table, part.keys.lend(), out).options(options));
-                }
-                for BagsAtNodes { ids, offsets, sums } in &mut part.at_nodes {
-                    pulls.push(TablePull::sums(table, &*ids, offsets, sums).options(options));
-                }
-                origins.resize(pulls.len(), opened);
+                    TablePull::f32(table, part.keys.lend(), out)
+                };
+                pulls.push(pull.options(options));
+                origins.push(opened);
             }
             let client = first.live.own(py)?;
             for (pulled, opened) in detached(py, || client.pull_many(pulls))?
@@ -468,12 +476,13 @@ impl Batch {
             .filter(|own| own.0.is_pulled)
         {
             let mut own = input.outputs.iter().map(|at| &self.outputs[*at]);
-            let mut at_nodes = std::mem::take(&mut part.at_nodes).into_iter();
+            let (at_nodes, mut first) = (part.at_nodes.take(), 0);
             for output in own.clone() {
-                match at_nodes.next() {
-                    Some(pulled) => pulled.write(output, output.rows_in(outs)),
+                match &at_nodes {
+                    Some(pulled) => pulled.write(first, output, output.rows_in(outs)),
                     None => output.bags.pool(&part.rows, output.rows_in(outs)),
                 }
+                first += output.bags.count();
             }
             if !own.any(Output::keeps_rows) {
                 part.rows.values = Vec::new();
@@ -602,12 +611,15 @@ pub fn look_up<'py>(
     let mut outs = outs.ok_or_else(|| misfit(py, "the outputs"))?;
 
     for (given, input) in tables.iter().zip(&inputs) {
-        let is_pooled = pulled.is_none() && batch.pool_in_place(given, input, &mut outs)?;
+        // A table that is named twice goes into the call, which gives it one version.
+        let is_same = |other: &&Input| other.opened.id == input.opened.id;
+        let is_alone = inputs.iter().filter(is_same).count() == 1;
+        let is_pooled = is_alone && pulled.is_none() && batch.pool_in_place(given, input, &mut outs)?;
         let mut part = Part::default();
         let asks_nodes = at_nodes && !is_pooled && pulled.is_none();
         let bags = asks_nodes.then(|| batch.bags_at_nodes(given, input));
-        let bags = bags.transpose()?.unwrap_or_default();
-        let needs_rows = !is_pooled && bags.is_empty();
+        let bags = bags.transpose()?.flatten();
+        let needs_rows = !is_pooled && bags.is_none();
         if given.is_trained || needs_rows {
             part = Part::new(given, input.opened.key_type, &input.ids)?;
         }

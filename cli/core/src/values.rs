@@ -1,7 +1,7 @@
 //! Rows as JSON and as text, and back: every value reads back to the same bits.
 
 use mneme_admin::text::{joined, number, special};
-use mneme_proto::numeric::{narrow, widen};
+use mneme_proto::numeric::{all_finite, narrow, widen};
 use mneme_proto::schema::{Dtype, RowSchema, StatePart};
 use serde::ser::{Serialize, Serializer};
 use serde_json::value::{RawValue, to_raw_value};

@@ -7,7 +7,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::{Client, Table};
 use crate::error::ClientError;
-use crate::many::{PullFailure, TablePull, TablePush, add_failures};
+use crate::many::{Attempts, PullFailure, TablePull, TablePush, add_failures};
 use crate::options::PushReport;
 use crate::paths::frames::together::together;
 
@@ -20,10 +20,8 @@ impl Client {
         pulls: Vec<TablePull<'_, Table>>,
     ) -> Vec<Result<Vec<Status>, ClientError>> {
         if pulls.iter().any(TablePull::has_steps) {
-            return self.wait_for_all(pulls.into_iter().map(|pull| async move {
-                let table = self.own(pull.table)?;
-                pull.run(table).await
-            }));
+            let count = pulls.len();
+            return self.wait_for_all(count, TablePull::run_all(pulls, |table| self.own(table)));
         }
         let statuses = &mut Vec::new();
         let results = self.pull_many_into(pulls, statuses);
@@ -40,11 +38,17 @@ impl Client {
     ) -> impl Iterator<Item = Result<&'s [Status], PullFailure<'t>>> + use<'t, 's> {
         let own = |table| Ok(self.own(table)?);
         let mut failures = Vec::new();
-        let mut tables = TablePull::begin(&mut pulls, statuses, &mut failures, own);
-        if !tables.is_empty() {
-            self.driver.pull(&mut tables);
+        let mut attempts = Attempts::begin(pulls.first().map(|own| &own.table.inner));
+        loop {
+            let mut tables = TablePull::begin(&mut pulls, statuses, &mut failures, own);
+            if !tables.is_empty() {
+                self.driver.pull(&mut tables);
+            }
+            add_failures(tables, &mut failures);
+            if TablePull::is_final(&pulls, &mut attempts, &mut failures, |table| &table.inner) {
+                break;
+            }
         }
-        add_failures(tables, &mut failures);
         TablePull::finish(pulls, failures, statuses, |table| &table.inner)
     }
 
@@ -59,7 +63,7 @@ impl Client {
             let table = self.own(push.table)?;
             push.run(table).await
         });
-        self.wait_for_all(calls)
+        self.wait_for_all(calls.len(), together(calls))
     }
 
     /// Returns the async handle of `table`. Fails if it belongs to another client's runtime.
@@ -74,10 +78,10 @@ impl Client {
 
     fn wait_for_all<T>(
         &self,
-        calls: impl ExactSizeIterator<Item = impl Future<Output = Result<T, ClientError>>>,
+        count: usize,
+        calls: impl Future<Output = Vec<Result<T, ClientError>>>,
     ) -> Vec<Result<T, ClientError>> {
-        let count = calls.len();
-        let all = async { Ok(together(calls).await) };
+        let all = async { Ok(calls.await) };
         let interrupted = |_| (0..count).map(|_| Err(ClientError::Interrupted)).collect();
         self.driver.busy_poll(all).unwrap_or_else(interrupted)
     }

@@ -1,11 +1,13 @@
 //! Pulls and pushes of several tables in one call.
 
 mod sums;
+mod versions;
 
 use std::cmp::Reverse;
 use std::iter::once_with;
 
 use mneme_proto::frame::{Missing, PushMode, Status};
+use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
 
 use crate::client::Client;
@@ -18,6 +20,8 @@ use crate::pull::widen::Widening;
 use crate::settings::PushSettings;
 use crate::table::Table;
 use crate::table::strings::with_string_ids;
+pub(crate) use versions::Attempts;
+use versions::all_failed;
 
 /// The keys of one table in a call.
 #[derive(Debug, Clone, Copy)]
@@ -143,12 +147,55 @@ impl<'a, T> TablePull<'a, T> {
             || self.converted.is_some()
     }
 
-    pub(crate) async fn run(self, table: &Table) -> Result<Vec<Status>, ClientError> {
-        let options = &self.options;
-        let offsets = self.converted.and_then(|own| own.offsets);
-        match (self.keys, self.out) {
+    /// Makes pulls of which some have several steps. `handle` returns a table's async handle.
+    pub(crate) async fn run_all(
+        mut all: Vec<Self>,
+        handle: impl Fn(&'a T) -> Result<&'a Table, Refusal>,
+    ) -> Vec<Result<Vec<Status>, ClientError>> {
+        let tables = Vec::from_iter(all.iter().map(|own| handle(own.table)));
+        let mut attempts = Attempts::begin(tables.iter().flatten().next().copied());
+        loop {
+            let mut calls = Vec::with_capacity(all.len());
+            for (pull, table) in all.iter_mut().zip(&tables) {
+                calls.push(pull.run(table.clone()));
+            }
+            let results = together(calls).await;
+            match attempts.must_repeat(tables.iter().flatten().copied()) {
+                Ok(true) => {}
+                Ok(false) => return results,
+                Err(why) => return all_failed(all.len(), &why),
+            }
+        }
+    }
+
+    /// Whether an attempt of [`TablePull::begin`] has the call's result. If not, it is repeated.
+    #[inline]
+    pub(crate) fn is_final(
+        all: &[Self],
+        attempts: &mut Attempts,
+        failures: &mut Failures,
+        handle: impl Fn(&'a T) -> &'a Table + Clone,
+    ) -> bool {
+        if failures.iter().any(|own| own.1.is_interrupt()) {
+            return true;
+        }
+        match attempts.must_repeat(all.iter().map(move |own| handle(own.table))) {
+            Ok(false) => return true,
+            Ok(true) => failures.clear(),
+            Err(why) => {
+                let failed = |index| (index, ClientError::from(why.clone()).into());
+                *failures = (0..all.len()).rev().map(failed).collect();
+            }
+        }
+        !failures.is_empty()
+    }
+
+    async fn run(&mut self, table: Result<&Table, Refusal>) -> Result<Vec<Status>, ClientError> {
+        let (table, options) = (table?, &self.options);
+        let offsets = self.converted.as_ref().and_then(|own| own.offsets.as_deref());
+        match (self.keys, &mut self.out) {
             (keys, Buffer::F32(out)) if offsets.is_some() => {
-                Box::pin(table.pull_sums(keys, &offsets.unwrap_or_default(), out, options)).await
+                Box::pin(table.pull_sums(keys, offsets.unwrap_or_default(), out, options)).await
             }
             (Keys::Numbers(keys), Buffer::Rows(out)) => table.pull(keys, out, options).await,
             (Keys::Numbers(keys), Buffer::F32(out)) => table.pull_f32(keys, out, options).await,
@@ -400,11 +447,7 @@ impl<'a, T> TablePush<'a, T> {
 #[doc(hidden)]
 pub async fn pull_many(pulls: Vec<TablePull<'_>>) -> Vec<Result<Vec<Status>, ClientError>> {
     if pulls.iter().any(TablePull::has_steps) {
-        let mut calls = Vec::with_capacity(pulls.len());
-        for pull @ TablePull { table, .. } in pulls {
-            calls.push(pull.run(table));
-        }
-        return together(calls).await;
+        return TablePull::run_all(pulls, Ok).await;
     }
     let statuses = &mut Vec::new();
     let results = pull_many_into(pulls, statuses).await;
@@ -418,11 +461,17 @@ pub async fn pull_many_into<'t, 's>(
     statuses: &'s mut Vec<Status>,
 ) -> impl Iterator<Item = Result<&'s [Status], PullFailure<'t>>> + use<'t, 's> {
     let mut failures = Vec::new();
-    let mut tables = TablePull::begin(&mut pulls, statuses, &mut failures, Ok);
-    if !tables.is_empty() {
-        call::run(&mut tables).await;
+    let mut attempts = Attempts::begin(pulls.first().map(|own| own.table));
+    loop {
+        let mut tables = TablePull::begin(&mut pulls, statuses, &mut failures, Ok);
+        if !tables.is_empty() {
+            call::run(&mut tables).await;
+        }
+        add_failures(tables, &mut failures);
+        if TablePull::is_final(&pulls, &mut attempts, &mut failures, |table| table) {
+            break;
+        }
     }
-    add_failures(tables, &mut failures);
     tokio::task::coop::consume_budget().await;
     TablePull::finish(pulls, failures, statuses, |table| table)
 }
@@ -430,7 +479,8 @@ pub async fn pull_many_into<'t, 's>(
 impl Client {
     /// Pulls from several tables at once. Their requests to one node share frames. Returns what
     /// [`Table::pull`] returns for each pull, in order; one that fails does not fail the others.
-    /// A node answers a frame as a whole, so its tables wait for the slowest of them.
+    /// A node answers a frame as a whole, so its tables wait for the slowest of them. All pulls of one
+    /// sealed table read the same version.
     pub async fn pull_many(
         &self,
         pulls: Vec<TablePull<'_>>,

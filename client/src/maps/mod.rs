@@ -70,6 +70,8 @@ pub(crate) struct CachedMap {
     replaced: Notify,
     /// How often `router` has changed to another version.
     switches: AtomicU64,
+    /// The number of its last switch among those of all tables.
+    last_switch: AtomicU64,
     /// The revision at which the table was dropped or its grant revoked, or 0.
     gone_at: AtomicU64,
     pub(crate) resets: resets::Resets,
@@ -91,6 +93,7 @@ impl CachedMap {
             distances: distances::Schedule::new(),
             replaced: Notify::new(),
             switches: AtomicU64::new(0),
+            last_switch: AtomicU64::new(0),
             gone_at: AtomicU64::new(0),
             resets: resets::Resets::default(),
             refreshing: Mutex::new(()),
@@ -166,7 +169,13 @@ impl CachedMap {
             let is_switch = router.generation != cached.generation;
             self.switches.fetch_add(is_switch.into(), Ordering::SeqCst);
             self.resets.follow(&cached, &router, &self.cluster.resets);
-            self.replace(with_preference(router, &preference));
+            let replace = || self.replace(with_preference(router, &preference));
+            if is_switch {
+                let number = self.cluster.switches.count(replace);
+                self.last_switch.store(number, Ordering::SeqCst);
+            } else {
+                replace();
+            }
         }
         Ok(self.router())
     }
@@ -184,6 +193,12 @@ impl CachedMap {
     pub(crate) fn switches(&self) -> u64 {
         let _no_change = self.preference();
         self.switches.load(Ordering::SeqCst)
+    }
+
+    /// Whether the router has changed to another version since `mark`.
+    pub(crate) fn has_switched_since(&self, mark: crate::switches::Mark) -> bool {
+        let _no_change = self.preference();
+        mark.precedes(self.last_switch.load(Ordering::SeqCst))
     }
 
     /// Notes that the catalogue no longer has the table for this client at `revision`.

@@ -110,6 +110,10 @@ impl From<ClientError> for Failure {
 }
 
 impl Failure {
+    pub(crate) fn is_interrupt(&self) -> bool {
+        matches!(self, Self::Error(error) if matches!(**error, ClientError::Interrupted))
+    }
+
     #[cold]
     pub(crate) fn into_error(self, of: &PullArgs<'_>) -> ClientError {
         if let Self::Error(error) = self {

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import pathlib
 import signal
+import threading
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -104,3 +107,28 @@ def test_sums_outlast_a_frozen_copy_and_follow_a_publish(tmp_path: pathlib.Path)
         for _ in range(5):
             assert client.pull_many({"t": range(50)}, offsets={"t": [0]})["t"] == 100
         nodes.processes["n0"].send_signal(signal.SIGCONT)
+
+
+@pytest.mark.parametrize("path", ["auto", "tcp"])
+def test_a_table_that_a_call_names_twice_has_one_version(cluster, name, tmp_path, path) -> None:
+    stop = threading.Event()
+
+    def switch():
+        while not stop.wait(0.01):
+            cluster.table(name).rollback()
+
+    for value in (1, 2):
+        np.savez(tmp_path / "rows.npz", keys=np.arange(500), values=np.full((500, 2), value, "f4"))
+        cluster.import_file(name, tmp_path / "rows.npz", seal=True, create=value == 1)
+    (switcher := threading.Thread(target=switch)).start()
+    try:
+        with mneme.connect(cluster.config, path=path) as client:
+            keys = {client.table(name): np.arange(200) for _ in range(8)}
+            until, calls = time.monotonic() + 4, itertools.count()
+            while time.monotonic() < until:
+                offsets = dict.fromkeys([*keys][::2], range(200)) if next(calls) % 2 else None
+                rows = client.pull_many(keys, offsets=offsets)
+                assert len(np.unique([*rows.values()])) == 1
+    finally:
+        stop.set()
+        switcher.join()

@@ -1,7 +1,11 @@
 """Long bags, whose rows the nodes pool and whose gradients they expand."""
 
+import threading
+import time
+
 import mneme
 import mneme.torch
+import numpy as np
 import pytest
 import torch
 from attached import weights
@@ -90,3 +94,27 @@ def test_an_attached_model_pools_at_the_nodes(cluster):
             own(ids).square().sum().backward()
             torch.optim.SGD(own.parameters(), 0.1).step()
         assert_close(weights(model), weights(plain))
+
+
+def test_the_features_of_a_table_have_one_version(cluster, tmp_path):
+    name, stop = "switching", threading.Event()
+
+    def switch():
+        while not stop.wait(0.01):
+            cluster.table(name).rollback()
+
+    for value in (1, 2):
+        np.savez(tmp_path / "rows.npz", keys=np.arange(500), values=np.full((500, 2), value, "f4"))
+        cluster.import_file(name, tmp_path / "rows.npz", seal=True, create=value == 1)
+    (switcher := threading.Thread(target=switch)).start()
+    try:
+        with mneme.connect(cluster.config, path="tcp") as client:
+            tables = dict.fromkeys(map(str, range(30)), client.table(name))
+            options = {"mode": "mean", "joined": True, "pool_at_nodes": True}
+            bags = mneme.torch.EmbeddingBagCollection(tables, **options)
+            request, until = {own: torch.randint(500, (2, 8)) for own in tables}, time.time() + 8
+            while time.time() < until:
+                assert bags(request).unique().tolist() in ([1], [2])
+    finally:
+        stop.set()
+        switcher.join()

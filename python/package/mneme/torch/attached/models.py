@@ -17,6 +17,7 @@ import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from mneme import words
 from mneme.bundles import BundleVersion
 from mneme.client import Client
 from mneme.errors import InvalidError, MnemeError, QuotaError, TableStateError
