@@ -30,7 +30,7 @@ pub const MNEME_ERROR_OUT_OF_RANGE: c_int = 7;
 pub const MNEME_ERROR_MISSING_KEYS: c_int = 8;
 /// A push has a NaN or an infinity, or would produce one.
 pub const MNEME_ERROR_NOT_FINITE: c_int = 9;
-/// A limit or a tenant's quota is reached.
+/// A limit or a tenant's quota is reached, or the process has too little memory for the call.
 pub const MNEME_ERROR_LIMIT: c_int = 10;
 /// A node cannot be reached, or the catalogue has not answered in time.
 pub const MNEME_ERROR_UNAVAILABLE: c_int = 11;
@@ -118,6 +118,7 @@ impl From<ClientError> for Error {
             _ if error.over_quota().is_some() => MNEME_ERROR_LIMIT,
             ClientError::Config(_) | ClientError::Identity(_) => MNEME_ERROR_CONFIG,
             ClientError::Refused(refusal) => refusal_code(refusal),
+            ClientError::OutOfMemory { .. } => MNEME_ERROR_LIMIT,
             ClientError::NotDirect { .. } => MNEME_ERROR_NOT_DIRECT,
             ClientError::NonFinite { .. } => MNEME_ERROR_NOT_FINITE,
             ClientError::Catalogue(_) | ClientError::Socket(_) => MNEME_ERROR_UNAVAILABLE,

@@ -72,8 +72,9 @@ pub unsafe extern "C" fn mneme_pull_async(
         let table = Arc::clone(handle::get("table", table)?);
         let options = foreign::options("options", options)?;
         let pull = Pull::new(&table.format, count, rows, rows_bytes, statuses, &options)?;
-        let keys = foreign::slice("keys", keys, count)?.to_vec();
-        start(table, keys, pull, Completion::new(completion)?, slot)
+        let keys = foreign::slice("keys", keys, count)?;
+        ::mneme_client::check_room(count, size_of::<u64>())?;
+        start(table, keys.to_vec(), pull, Completion::new(completion)?, slot)
     })
 }
 

@@ -367,6 +367,7 @@ impl Pull {
         {
             return result;
         }
+        ::mneme_client::check_room(self.count, 1 + stored_bytes)?;
         self.run_in(table, keys, &mut Scratch::new())
     }
 
@@ -393,6 +394,8 @@ impl Pull {
     ) -> Result {
         let options = self.options;
         let is_partial = self.is_partial;
+        let stored_bytes = usize::from(self.converts) * format.row_bytes;
+        ::mneme_client::check_room(self.count, 1 + stored_bytes)?;
         let mut scratch = Scratch::new();
         let (rows, statuses) = self.buffers(format, &mut scratch);
         let mut partial = None;

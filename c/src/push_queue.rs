@@ -83,6 +83,7 @@ impl PushQueue {
         }
         let Push { mode, values, .. } = *push;
         let settings = push.settings.clone();
+        mneme_client::check_room(1, size_of_val(push.keys) + push.bytes.len())?;
         let keys = push.keys.to_vec();
         let bytes = push.bytes.to_vec();
         let inner = table.inner.to_async();

@@ -101,6 +101,15 @@ pub enum ClientError {
         /// What the pull needs besides READs, or why READs do not reach a node.
         why: String,
     },
+    /// This process cannot allocate the memory that the call needs. No push was sent.
+    #[error(
+        "the call needs {} of memory, which this process cannot get: make several smaller calls",
+        mneme_proto::readable::bytes(*bytes)
+    )]
+    OutOfMemory {
+        /// The size that could not be allocated.
+        bytes: u64,
+    },
 }
 
 impl ClientError {

@@ -106,6 +106,7 @@ mod push;
 mod registered;
 mod retention;
 mod retry;
+mod room;
 mod router;
 mod row_cache;
 mod settings;
@@ -188,6 +189,8 @@ pub use paths::frames::together::together;
 pub use paths::lease;
 pub use push::PushOrder;
 pub use registered::{DeviceBuffer, Registered};
+#[doc(hidden)]
+pub use room::check_room;
 pub use router::MapError;
 pub use row_cache::CacheStats;
 pub use settings::{ClientSettings, PushSettings};

@@ -256,6 +256,13 @@ pub(crate) const DEVICE_PATH_RELAPSES: u32 = 4;
 /// versions. One repeat is nearly always enough.
 pub(crate) const CALL_REPEATS_MAX: u32 = 32;
 
+/// A call asks first whether it can allocate a buffer of this size or more. That takes two system
+/// calls, which is nothing beside filling the buffer.
+pub(crate) const ROOM_CHECKED_FROM_BYTES: usize = 16 << 20;
+
+/// The most working memory that planning a pull or sorting a push takes for each key.
+pub(crate) const WORK_BYTES_PER_KEY: usize = 56;
+
 /// The most keys of one call, because their positions are 32-bit.
 pub const CALL_KEYS_MAX: usize = u32::MAX as usize;
 

@@ -21,7 +21,7 @@ use pyo3::{PyTypeInfo, ffi};
 use zerocopy::FromBytes;
 
 use crate::errors;
-use crate::limits::KEY_AXES_MAX;
+use crate::limits::{KEY_AXES_MAX, KEY_COPY_BYTES};
 
 /// The shape of an array of keys, with room for the axis that rows add.
 #[derive(Debug, Clone, Copy)]
@@ -221,6 +221,7 @@ pub fn read_keys(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>) -> PyResult<Shape> 
 pub fn append_keys(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>, shape: &mut Shape) -> PyResult<()> {
     if let Ok(list) = keys.cast_exact::<PyList>() {
         let before = to.len();
+        errors::check_room(keys.py(), before + list.len(), KEY_COPY_BYTES)?;
         if copy_list(list, to) {
             shape.sizes[0] = to.len() - before;
             shape.axes = 1;
@@ -235,13 +236,13 @@ pub fn append_keys(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>, shape: &mut Shape
 fn read_array(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>) -> PyResult<Shape> {
     let py = keys.py();
     if let Ok(array) = keys.cast::<PyUntypedArray>()
-        && copy_keys(array, to)
+        && copy_keys(array, to)?
     {
         return Shape::of_keys(py, array.shape());
     }
     let made = crate::callbacks::call(py, "mneme.arrays", "keys", (keys,))?;
     let array = made.cast::<PyUntypedArray>()?;
-    if !copy_keys(array, to) {
+    if !copy_keys(array, to)? {
         let line = "mneme.arrays.keys made no array of keys";
         return Err(errors::plain(py, "MnemeError", line));
     }
@@ -250,14 +251,15 @@ fn read_array(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>) -> PyResult<Shape> {
 
 /// Copies the keys of a contiguous, aligned array of native integers. Returns `false` for any
 /// other.
-fn copy_keys(array: &Bound<'_, PyUntypedArray>, to: &mut Vec<u64>) -> bool {
+fn copy_keys(array: &Bound<'_, PyUntypedArray>, to: &mut Vec<u64>) -> PyResult<bool> {
     use NPY_TYPES::{NPY_INT, NPY_LONG, NPY_LONGLONG, NPY_UINT, NPY_ULONG, NPY_ULONGLONG};
     let Some(plain) = Plain::of(array).filter(|_| array.ndim() > 0) else {
-        return false;
+        return Ok(false);
     };
+    errors::check_room(array.py(), to.len() + array.len(), KEY_COPY_BYTES)?;
     let bytes = plain.bytes();
     // The casts below fail for an unaligned array.
-    if is_native(array, &[NPY_LONG, NPY_ULONG, NPY_LONGLONG, NPY_ULONGLONG]) {
+    Ok(if is_native(array, &[NPY_LONG, NPY_ULONG, NPY_LONGLONG, NPY_ULONGLONG]) {
         // Negative keys are taken as their two's complement.
         <[u64]>::ref_from_bytes(bytes).is_ok_and(|keys| {
             to.extend_from_slice(keys);
@@ -275,7 +277,7 @@ fn copy_keys(array: &Bound<'_, PyUntypedArray>, to: &mut Vec<u64>) -> bool {
         })
     } else {
         false
-    }
+    })
 }
 
 /// Copies a list of ints from -2^63 to 2^63 - 1; `false` if there is anything else in it.

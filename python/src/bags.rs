@@ -307,6 +307,16 @@ impl Bags {
         self.bounds.len() - 1
     }
 
+    /// About the working memory of its backward pass.
+    pub fn backward_bytes(&self, dim: usize) -> usize {
+        let shares = match self.mode {
+            Mode::Max => self.ids.len(),
+            Mode::Mean => self.count(),
+            Mode::Select | Mode::Sum => 0,
+        };
+        shares * dim * size_of::<f32>() + self.ids.len() * crate::limits::LOOKUP_BYTES_PER_ID
+    }
+
     /// Whether a bag is the sum of its rows, or their mean.
     pub const fn is_plain_sum(&self) -> bool {
         matches!(self.mode, Mode::Sum | Mode::Mean) && self.weights.is_none()

@@ -24,8 +24,9 @@ use crate::bags::{
     Bags, Gradients, Mode, Rows, distinct, distinct_numbers, long_bags, sum_by_key, terms_by_key,
 };
 use crate::dlpack::Matrix;
-use crate::errors;
+use crate::errors::{self, check_room};
 use crate::keys::Keys;
+use crate::limits::LOOKUP_BYTES_PER_ID;
 use crate::log::detached;
 use crate::many::BagGradients;
 use crate::pulls::raise_first;
@@ -164,6 +165,7 @@ impl Part {
     /// Makes room for the rows, and sets the padding row.
     fn allocate(&mut self, given: &Use<'_>) -> PyResult<()> {
         let Rows { dim, keys, .. } = self.rows;
+        check_room(given.table.py(), keys + 1, dim * size_of::<f32>())?;
         self.rows.values = vec![0.0; (keys + 1) * dim];
         match given.padding_row.as_ref().map(|row| row.as_slice()) {
             Some(Ok(row)) if row.len() == dim => {
@@ -229,9 +231,15 @@ impl Output {
             let mut own = Keys::NONE;
             own.read(&given.ids, key_type)?;
             ids.append(own);
-        } else if !Matrix::of(&given.ids)?.copy_integers(&mut ids.numbers) {
-            return Err(misfit(py, "the ids"));
+        } else {
+            let matrix = Matrix::of(&given.ids)?;
+            let count = matrix.shape[0].saturating_mul(matrix.shape[1]);
+            check_room(py, count.saturating_add(first), size_of::<u64>())?;
+            if !matrix.copy_integers(&mut ids.numbers) {
+                return Err(misfit(py, "the ids"));
+            }
         }
+        check_room(py, ids.len() + given.bags, LOOKUP_BYTES_PER_ID)?;
         let mode = match &*given.mode {
             "select" if given.offsets.is_none() && given.bags == ids.len() - first => Mode::Select,
             "sum" => Mode::Sum,
@@ -411,7 +419,7 @@ impl Batch {
             pull.ids.extend(ids);
         }
         let numbers = pull.offsets.len() * given.dim;
-        check_room(given.table.py(), numbers * size_of::<f32>())?;
+        check_room(given.table.py(), numbers, size_of::<f32>())?;
         pull.sums = vec![0.0; numbers];
         Ok(Some(pull))
     }
@@ -540,6 +548,7 @@ impl Batch {
         };
         let mut features = vec![Vec::new(); self.parts.len()];
         for (output, gradient) in reached().flatten() {
+            check_room(py, 1, output.bags.backward_bytes(output.dim))?;
             features[output.part].push((&output.bags, gradient));
         }
         let dtype = numpy::dtype::<f32>(py);

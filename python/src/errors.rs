@@ -77,6 +77,12 @@ pub fn of_client(py: Python<'_>, table: Option<&str>, error: &ClientError) -> Py
     with_message(py, table, error, error.to_string())
 }
 
+/// Checks that `count` items of `bytes` each can be allocated, where a failure would abort.
+#[inline(always)]
+pub fn check_room(py: Python<'_>, count: usize, bytes: usize) -> PyResult<()> {
+    mneme_client::check_room(count, bytes).map_err(|error| of_client(py, None, &error))
+}
+
 /// Like `of_client`, for a call that looks a table up by name. If the table does not exist, the
 /// message names the tenant.
 pub fn of_lookup(
@@ -138,6 +144,7 @@ fn classify(error: &ClientError, attributes: &Bound<'_, PyDict>) -> PyResult<&'s
             attributes.set_item("total", total)?;
             "MissingKeysError"
         }
+        ClientError::OutOfMemory { .. } => "OutOfMemoryError",
         _ if error.is_deadline() => "DeadlineError",
         ClientError::Unavailable(_)
         | ClientError::Prefetch { .. }

@@ -11,7 +11,8 @@ use pyo3::types::{PyIterator, PyList};
 
 use crate::arrays::{Shape, append_keys, read_keys};
 use crate::callbacks;
-use crate::errors::is_bad_argument;
+use crate::errors::{check_room, is_bad_argument};
+use crate::limits::STRING_COPY_BYTES;
 
 /// The keys of one call.
 #[derive(Debug, Clone, Default)]
@@ -225,9 +226,11 @@ pub const fn key_type(is_text: bool) -> KeyType {
 
 /// Appends the caller's string ids to `to` and returns their shape.
 fn read_strings(given: &Bound<'_, PyAny>, to: &mut Vec<String>) -> PyResult<Shape> {
-    let (ids, sizes): (Vec<String>, Vec<usize>) =
+    let (ids, sizes): (Bound<'_, PyList>, Vec<usize>) =
         callbacks::call(given.py(), "mneme.arrays", "strings", (given,))?.extract()?;
-    to.extend(ids);
+    let text_bytes = ids.iter().map(|id| id.len()).sum::<PyResult<usize>>()?;
+    check_room(given.py(), 1, text_bytes + ids.len() * STRING_COPY_BYTES)?;
+    to.extend(ids.extract::<Vec<String>>()?);
     Shape::of_keys(given.py(), &sizes)
 }
 

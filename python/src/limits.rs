@@ -6,6 +6,15 @@ use std::time::Duration;
 /// mistake.
 pub const KEY_AXES_MAX: usize = 7;
 
+/// The memory for a copy of an integer key and its status.
+pub const KEY_COPY_BYTES: usize = 9;
+
+/// The memory for a copy of a string id, besides its text.
+pub const STRING_COPY_BYTES: usize = 80;
+
+/// The most working memory of a lookup for each id, besides its row.
+pub const LOOKUP_BYTES_PER_ID: usize = 64;
+
 /// The largest key buffer, in keys, that a thread keeps for its next call. A larger one is freed.
 pub const KEYS_KEPT: usize = 1 << 20;
 

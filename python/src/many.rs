@@ -150,6 +150,8 @@ pub fn begin_pushes<'py>(
     let mut calls = Vec::new();
     for push in Push::all(py, link, pushes, deadline)? {
         let (opened, keys) = (push.opened, push.keys);
+        let bytes = push.values.as_ref().map_or(0, |own| own.bytes().len());
+        crate::errors::check_room(py, 1, bytes)?;
         let call = jobs::Push {
             mode: push.mode,
             keys,

@@ -160,6 +160,10 @@ async fn pull(parts: &mut [&mut Part], call: Context<'_>, mut shared_rows: &mut 
                     Some(own) => own.len() * table.spec().schema.dim() as usize * size_of::<f32>(),
                     None => part.keys.len() * table.pulled_row_bytes(&part.options),
                 };
+                if let Err(error) = mneme_client::check_room(1, bytes) {
+                    part.outcome = Some(Err(Arc::new(error)));
+                    continue;
+                }
                 *rows = vec![0; bytes];
                 rows
             }

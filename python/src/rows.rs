@@ -31,6 +31,7 @@ impl Decoder {
     ) -> PyResult<Bound<'py, PyArray1<f32>>> {
         let rows = rows.as_slice()?;
         let count = rows.len() / self.0.row_bytes() as usize;
+        errors::check_room(py, count, self.0.schema.dim() as usize * size_of::<f32>())?;
         let mut values = vec![0.0; count * self.0.schema.dim() as usize];
         py.detach(|| self.0.widen_rows(rows, &mut values));
         Ok(PyArray1::from_vec(py, values))
@@ -121,6 +122,7 @@ impl RowType {
             return py.detach(|| pull(bytes));
         };
         let values = out.floats_mut().unwrap_or_default();
+        mneme_client::check_room(values.len() / self.width, self.row_bytes)?;
         let mut stored = vec![0; values.len() / self.width * self.row_bytes];
         py.detach(|| pull(&mut stored).map(|()| spec.widen_rows(&stored, values)))
     }

@@ -236,6 +236,7 @@ impl Engram {
     ) -> Result<Ticket, ClientError> {
         let mut buffers = self.buffers();
         let shape = self.hash_into(texts, layer, &mut buffers)?;
+        crate::check_room(shape.rows(), shape.row_bytes)?;
         buffers.rows.resize(shape.bytes(), 0);
         Ok(Ticket::begin(self.clone(), shape, buffers))
     }
@@ -253,6 +254,7 @@ impl Engram {
         for (number, text) in texts.iter().enumerate() {
             self.check(text, text.first - past(text), number)?;
         }
+        crate::check_room(shape.rows(), size_of::<u64>() + 1)?;
         buffers.ids.clear();
         buffers.ids.reserve(shape.rows());
         for at in self.hash.layers(layer).unwrap_or_default() {

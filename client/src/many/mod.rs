@@ -17,6 +17,7 @@ use crate::paths::frames::together::together;
 use crate::pull::Failure;
 use crate::pull::call::{self, Slot};
 use crate::pull::widen::Widening;
+use crate::room::check_room;
 use crate::settings::PushSettings;
 use crate::table::Table;
 use crate::table::strings::with_string_ids;
@@ -219,7 +220,13 @@ impl<'a, T> TablePull<'a, T> {
         failures: &mut Failures,
         handle: impl Fn(&'a T) -> Result<&'a Table, ClientError>,
     ) -> Vec<Slot<'p>> {
-        statuses.resize(all.iter().map(Self::len).sum(), Status::Missing);
+        let keys = all.iter().map(Self::len).sum();
+        if check_room(keys, 1).is_err() {
+            let failed = |index| (index, ClientError::OutOfMemory { bytes: keys as u64 }.into());
+            failures.extend((0..all.len()).map(failed));
+            return Vec::new();
+        }
+        statuses.resize(keys, Status::Missing);
         let mut statuses = &mut statuses[..];
         let (mut tables, count, mut clock_ns) = (Vec::new(), all.len(), None);
         for (index, own) in all.iter_mut().enumerate() {
@@ -276,7 +283,8 @@ impl<'a, T> TablePull<'a, T> {
     ) -> impl Iterator<Item = Result<&[Status], PullFailure<'a>>> {
         all.into_iter().enumerate().map(move |(index, own)| {
             let own_statuses;
-            (own_statuses, statuses) = statuses.split_at(own.len());
+            // There are none if the call has had no memory for them.
+            (own_statuses, statuses) = statuses.split_at_checked(own.len()).unwrap_or_default();
             if let Some((_, failure)) = failures.pop_if(|(failed, _)| *failed == index) {
                 return Err(own.failed(failure, handle(own.table)));
             }

@@ -9,6 +9,7 @@ use mneme_proto::pooling::add;
 use super::Keys;
 use crate::error::ClientError;
 use crate::options::PullOptions;
+use crate::room::check_room;
 use crate::table::Table;
 
 impl Table {
@@ -21,6 +22,7 @@ impl Table {
         options: &PullOptions,
     ) -> Result<Vec<Status>, ClientError> {
         let (count, dim) = (keys.len(), self.spec().schema.dim() as usize);
+        check_room(count + offsets.len(), size_of::<usize>())?;
         let bounds = [offsets, &[count]].concat();
         if bounds[0] != 0 || !bounds.is_sorted() {
             let wanted = format!("offsets that ascend from 0 to at most {count}");
@@ -55,6 +57,7 @@ impl Table {
         }
         let left = until.saturating_duration_since(clock::now());
         options.deadline = Some(left.max(Duration::from_micros(1)));
+        check_room(count, dim * size_of::<f32>())?;
         let mut rows = vec![0.0; count * dim];
         let statuses = match keys {
             Keys::Numbers(keys) => self.pull_f32(keys, &mut rows, &options).await?,

@@ -23,7 +23,8 @@ use super::{Outcome, PullArgs, check_missing};
 use crate::clock::now_ns;
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
 use crate::lateness::Latencies;
-use crate::limits::{CALL_KEYS_MAX, LATE_AFTER_UNKNOWN, READS_MAX, RENEWAL_WITHIN};
+use crate::limits::{CALL_KEYS_MAX, LATE_AFTER_UNKNOWN, READS_MAX, RENEWAL_WITHIN, WORK_BYTES_PER_KEY};
+use crate::room::check_room;
 use crate::paths::remote::RemoteShards;
 use crate::paths::remote::hints::SlotHints;
 use crate::retry::{Backoff, Retry, fault_to_report};
@@ -222,7 +223,7 @@ impl<'a> Pull<'a> {
         } else if out.statuses.len() != keys {
             (format!("{} statuses", out.statuses.len()), keys.to_string())
         } else {
-            return Ok(());
+            return check_room(keys, WORK_BYTES_PER_KEY);
         };
         Err(ClientError::shape("the buffer", found, wanted))
     }

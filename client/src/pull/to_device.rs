@@ -178,6 +178,7 @@ impl DevicePull<'_> {
         } else {
             let row_bytes = router.default_row.len();
             let room = self.to.0.bytes().checked_sub(self.to.1);
+            crate::check_room(keys.len(), crate::limits::WORK_BYTES_PER_KEY)?;
             if keys.len() <= CALL_KEYS_MAX && room >= Some(keys.len() * row_bytes) {
                 return Ok(());
             }

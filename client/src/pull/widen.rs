@@ -6,6 +6,7 @@ use mneme_proto::numeric::widen;
 use mneme_proto::schema::{Dtype, StatePart, TableSpec};
 
 use crate::error::ClientError;
+use crate::room::check_room;
 
 /// How pulled rows of one table become f32.
 #[derive(Debug)]
@@ -23,7 +24,7 @@ impl Widening {
     /// if the rows and their state are f32 already.
     ///
     /// # Errors
-    /// [`mneme_proto::refusal::Refusal::Shape`].
+    /// [`mneme_proto::refusal::Refusal::Shape`]; [`ClientError::OutOfMemory`].
     pub(crate) fn of(
         spec: &Arc<TableSpec>,
         row_bytes: usize,
@@ -41,6 +42,7 @@ impl Widening {
             let wanted = format!("{keys} x {width} numbers");
             return Err(ClientError::shape("the buffer", found, wanted));
         }
+        check_room(keys, row_bytes + 1)?;
         Ok(Some(Self {
             spec: spec.clone(),
             keys,

@@ -44,6 +44,7 @@ use crate::pull::widen::Widening;
 use crate::pull::{Outcome, PullArgs};
 use crate::push::merge::{Extras, merge};
 use crate::push::{NotPushed, Push, push, resume};
+use crate::room::check_room;
 use crate::settings::{PushSettings, check_staleness};
 use open::TableShared;
 
@@ -217,6 +218,7 @@ impl Table {
         out: &mut [u8],
         options: &PullOptions,
     ) -> Result<Vec<Status>, ClientError> {
+        check_room(keys.len(), 1)?;
         let mut statuses = vec![Status::Missing; keys.len()];
         self.pull_into(keys, out, &mut statuses, options).await?;
         Ok(statuses)
@@ -322,6 +324,7 @@ impl Table {
         out: &mut [u8],
         options: &PullOptions,
     ) -> Result<PartialPull, ClientError> {
+        check_room(keys.len(), 2)?;
         let mut statuses = vec![Status::Found; keys.len()];
         let mut args = self.pull_args(keys, out, &mut statuses, options);
         args.is_partial = true;

@@ -12,6 +12,7 @@ use super::{Table, extras};
 use crate::error::ClientError;
 use crate::options::{PullOptions, PushOptions, PushReport, Values};
 use crate::push::merge::Extras;
+use crate::room::check_room;
 use crate::settings::PushSettings;
 
 /// Checks the lengths of ids that will be stored, and returns the ids with their keys.
@@ -19,6 +20,7 @@ use crate::settings::PushSettings;
 /// # Errors
 /// [`Refusal::Shape`] if an id is too long.
 pub(crate) fn to_store(ids: &[impl AsRef<str>]) -> Result<(Vec<&str>, Vec<u64>), ClientError> {
+    check_room(ids.len(), size_of::<(&str, u64)>())?;
     let ids: Vec<&str> = ids.iter().map(AsRef::as_ref).collect();
     if let Some(id) = ids.iter().find(|id| id.len() > ID_BYTES_MAX) {
         let what = format!("id '{id:.20}...'");
@@ -47,8 +49,9 @@ pub(crate) fn with_string_ids(error: ClientError, ids: &[impl AsRef<str>]) -> Cl
 #[mneme_macros::blocking]
 impl Table {
     /// Hashes string ids to keys. Fails if the table does not have string ids.
-    pub(crate) fn keys_of(&self, ids: &[impl AsRef<str>]) -> Result<Vec<u64>, Refusal> {
+    pub(crate) fn keys_of(&self, ids: &[impl AsRef<str>]) -> Result<Vec<u64>, ClientError> {
         self.spec().key_type.check(KeyType::String)?;
+        check_room(ids.len(), size_of::<u64>())?;
         Ok(ids.iter().map(|id| string_key(id.as_ref())).collect())
     }
 

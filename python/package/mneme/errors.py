@@ -130,6 +130,10 @@ class LimitError(MnemeError):
     asked: int = 0
 
 
+class OutOfMemoryError(MnemeError, MemoryError):
+    """This process cannot allocate the memory that the call needs. No push was sent."""
+
+
 class QuotaError(LimitError):
     """A tenant is at one of its quotas. A call waits for a rate until its deadline first."""
 

@@ -381,3 +381,44 @@ def _lives(pid: int) -> bool:
             return stat.read().rsplit(")", 1)[1].split()[0] != "Z"
     except FileNotFoundError:
         return False
+
+
+TOO_LARGE = """
+import mneme, numpy as np, os, resource
+client = mneme.connect(path="tcp", deadline=60)
+wide, narrow = client.table("{name}"), client.table("{name}-narrow")
+wide.push_async([1], np.ones((1, 4096)), mode="assign").result()
+wide.pull_async([1]).result(), narrow.pull([1])
+keys, rows = np.arange(100_000), np.zeros((100_000, 4096), np.float32)
+many, out = np.zeros(20_000_000, np.int64), np.zeros((20_000_000, 1), np.int8)
+most = np.zeros(100_000_000, np.int32)
+pages = int(open("/proc/self/statm").read().split()[0])
+resource.setrlimit(resource.RLIMIT_AS, (pages * os.sysconf("SC_PAGE_SIZE") + (400 << 20), -1))
+for call in (
+    lambda: wide.pull(keys, out=rows),
+    lambda: wide.pull_async(keys).result(),
+    lambda: client.pull_many({{wide: keys}}, out={{wide: rows}}),
+    lambda: client.pull_many_async({{wide: keys}}).result(),
+    lambda: client.pull_many({{wide: keys}}, offsets={{wide: keys}}),
+    lambda: wide.push(keys, rows, mode="assign"),
+    lambda: wide.push(keys, rows, mode="add"),
+    lambda: wide.push_async(keys, rows, mode="add").result(),
+    lambda: client.push_many({{wide: (keys, rows)}}, mode="add"),
+    lambda: narrow.pull(many, out=out),
+    lambda: narrow.delete(many),
+    lambda: narrow.delete(most),
+):
+    try:
+        call()
+    except mneme.OutOfMemoryError:
+        print(end=".")
+print(wide.pull([1])[0, 0])
+print("ends", flush=True)
+"""
+
+
+def test_a_request_that_exceeds_memory_raises(cluster: mneme.Embedded, name: str) -> None:
+    cluster.create_table(name, dim=4096, dtype="f16", optimizer=None)
+    cluster.create_table(f"{name}-narrow", dim=1, dtype="i8")
+    ended = run(cluster, TOO_LARGE.format(name=name))
+    assert (ended.code, ended.out) == (0, "." * 12 + "1.0\nends\n"), ended

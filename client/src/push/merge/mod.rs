@@ -22,8 +22,9 @@ use mneme_proto::string_ids::{self, listed_bytes};
 use zerocopy::IntoBytes;
 
 use crate::error::ClientError;
-use crate::limits::{CALL_KEYS_MAX, MERGE_BUCKETS_MAX, PART_BYTES_MAX};
+use crate::limits::{CALL_KEYS_MAX, MERGE_BUCKETS_MAX, PART_BYTES_MAX, WORK_BYTES_PER_KEY};
 use crate::options::Values;
+use crate::room::check_room;
 use crate::router::Router;
 pub(crate) use buffers::Buffers;
 
@@ -129,6 +130,7 @@ pub(crate) fn merge(
     spec.key_type
         .check(ids.map_or(KeyType::U64, |_| KeyType::String))?;
     if let (Some(terms), Values::F32(rows), PushMode::Gradient) = (extras.terms, values, mode) {
+        check_room(1, size_of_val(rows) + size_of_val(terms) + keys.len() * WORK_BYTES_PER_KEY)?;
         return sums::merge(router, keys, rows, terms);
     }
     let (value_bytes, bytes) = payload(spec, mode, &extras, keys, values)?;
@@ -136,8 +138,10 @@ pub(crate) fn merge(
     let key_bytes = 8 + value_bytes + id_bytes.unwrap_or(0);
     let sums = matches!(mode, PushMode::Gradient | PushMode::Add);
     let part_keys_max = (PART_BYTES_MAX / key_bytes).min(by_key.unwrap_or(FRAME_KEYS_MAX) as usize);
+    check_room(keys.len(), WORK_BYTES_PER_KEY)?;
     let mut order = order(router, keys)?;
     let repeats = take_repeats(&mut order);
+    check_room(order.len(), key_bytes)?;
     let values = Buffers::filled(extras.buffers, order.len() * value_bytes, |to| {
         gather(to, &order, &repeats, (&bytes, value_bytes), sums)
     });
@@ -485,6 +489,7 @@ fn bytes_of<'a>(
 fn narrowed(schema: &RowSchema, bytes: &[u8], keys: &[u64]) -> Result<Vec<u8>, ClientError> {
     let dim = schema.dim() as usize;
     let row_bytes = schema.row_bytes() as usize;
+    check_room(keys.len(), row_bytes)?;
     let mut rows = vec![0; keys.len() * row_bytes];
     let mut values = vec![0.0; dim];
     let pairs = bytes
