@@ -74,7 +74,13 @@ pub unsafe extern "C" fn mneme_pull_async(
         let pull = Pull::new(&table.format, count, rows, rows_bytes, statuses, &options)?;
         let keys = foreign::slice("keys", keys, count)?;
         ::mneme_client::check_room(count, size_of::<u64>())?;
-        start(table, keys.to_vec(), pull, Completion::new(completion)?, slot)
+        start(
+            table,
+            keys.to_vec(),
+            pull,
+            Completion::new(completion)?,
+            slot,
+        )
     })
 }
 

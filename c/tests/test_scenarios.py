@@ -71,9 +71,13 @@ def test_silent_catalogue(cluster: Cluster, scenarios: pathlib.Path, name: str) 
     play_with_pause(cluster, [scenarios, name, "tcp"], [cluster.member])
 
 
-@pytest.mark.parametrize(
-    "name", ["silent_nodes", "failures_at_exit", "queued_push", "stalled_table"]
-)
+def test_failures_at_exit(cluster: Cluster, scenarios: pathlib.Path) -> None:
+    script = '"$@" 2>said; test $? = 120 && ! grep -v "call mneme_flush" said >&2'
+    command = ["sh", "-c", script, "sh", scenarios, "failures_at_exit", "tcp"]
+    play_with_pause(cluster, command, cluster.nodes)
+
+
+@pytest.mark.parametrize("name", ["silent_nodes", "queued_push", "stalled_table"])
 def test_silent_nodes(cluster: Cluster, scenarios: pathlib.Path, name: str) -> None:
     play_with_pause(cluster, [scenarios, name, "tcp"], cluster.nodes)
 

@@ -234,11 +234,12 @@ impl Client {
                 map
             }
         };
-        let table = if to_load {
+        let mut table = if to_load {
             self.0.open(&map)
         } else {
             self.0.open_served(&map, deadline).await
         }?;
+        table.fence = options.restoring.then_some(0);
         if pad_ends_text && !table.map().options.pad_ends_text {
             tracing::warn!(
                 "table '{}' does not record that n-grams begin anew after the end-of-text id: only \
@@ -301,8 +302,9 @@ impl Client {
                 self.0.open_served(&map, deadline).await
             };
             match served.await {
-                Ok(table) => {
+                Ok(mut table) => {
                     table.cached().resets.note_own();
+                    table.fence = (restore_id != 0).then(|| table.last_reset());
                     Ok(table)
                 }
                 Err(error) => Err(self.with_reset_outcome(name, error).await),

@@ -16,7 +16,7 @@ pub struct CreateOptions {
     protected: bool,
     protected_from_drop: bool,
     signed_keys: bool,
-    restoring: bool,
+    pub(crate) restoring: bool,
     pub(crate) padded: bool,
     pub(crate) exist_ok: bool,
     pad_ends_text: Option<bool>,

@@ -259,25 +259,27 @@ fn copy_keys(array: &Bound<'_, PyUntypedArray>, to: &mut Vec<u64>) -> PyResult<b
     errors::check_room(array.py(), to.len() + array.len(), KEY_COPY_BYTES)?;
     let bytes = plain.bytes();
     // The casts below fail for an unaligned array.
-    Ok(if is_native(array, &[NPY_LONG, NPY_ULONG, NPY_LONGLONG, NPY_ULONGLONG]) {
-        // Negative keys are taken as their two's complement.
-        <[u64]>::ref_from_bytes(bytes).is_ok_and(|keys| {
-            to.extend_from_slice(keys);
-            true
-        })
-    } else if is_native(array, &[NPY_INT]) {
-        <[i32]>::ref_from_bytes(bytes).is_ok_and(|keys| {
-            to.extend(keys.iter().map(|&key| i64::from(key) as u64));
-            true
-        })
-    } else if is_native(array, &[NPY_UINT]) {
-        <[u32]>::ref_from_bytes(bytes).is_ok_and(|keys| {
-            to.extend(keys.iter().map(|&key| u64::from(key)));
-            true
-        })
-    } else {
-        false
-    })
+    Ok(
+        if is_native(array, &[NPY_LONG, NPY_ULONG, NPY_LONGLONG, NPY_ULONGLONG]) {
+            // Negative keys are taken as their two's complement.
+            <[u64]>::ref_from_bytes(bytes).is_ok_and(|keys| {
+                to.extend_from_slice(keys);
+                true
+            })
+        } else if is_native(array, &[NPY_INT]) {
+            <[i32]>::ref_from_bytes(bytes).is_ok_and(|keys| {
+                to.extend(keys.iter().map(|&key| i64::from(key) as u64));
+                true
+            })
+        } else if is_native(array, &[NPY_UINT]) {
+            <[u32]>::ref_from_bytes(bytes).is_ok_and(|keys| {
+                to.extend(keys.iter().map(|&key| u64::from(key)));
+                true
+            })
+        } else {
+            false
+        },
+    )
 }
 
 /// Copies a list of ints from -2^63 to 2^63 - 1; `false` if there is anything else in it.

@@ -623,7 +623,8 @@ pub fn look_up<'py>(
         // A table that is named twice goes into the call, which gives it one version.
         let is_same = |other: &&Input| other.opened.id == input.opened.id;
         let is_alone = inputs.iter().filter(is_same).count() == 1;
-        let is_pooled = is_alone && pulled.is_none() && batch.pool_in_place(given, input, &mut outs)?;
+        let is_pooled =
+            is_alone && pulled.is_none() && batch.pool_in_place(given, input, &mut outs)?;
         let mut part = Part::default();
         let asks_nodes = at_nodes && !is_pooled && pulled.is_none();
         let bags = asks_nodes.then(|| batch.bags_at_nodes(given, input));

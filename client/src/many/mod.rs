@@ -193,7 +193,10 @@ impl<'a, T> TablePull<'a, T> {
 
     async fn run(&mut self, table: Result<&Table, Refusal>) -> Result<Vec<Status>, ClientError> {
         let (table, options) = (table?, &self.options);
-        let offsets = self.converted.as_ref().and_then(|own| own.offsets.as_deref());
+        let offsets = self
+            .converted
+            .as_ref()
+            .and_then(|own| own.offsets.as_deref());
         match (self.keys, &mut self.out) {
             (keys, Buffer::F32(out)) if offsets.is_some() => {
                 Box::pin(table.pull_sums(keys, offsets.unwrap_or_default(), out, options)).await
@@ -222,7 +225,12 @@ impl<'a, T> TablePull<'a, T> {
     ) -> Vec<Slot<'p>> {
         let keys = all.iter().map(Self::len).sum();
         if check_room(keys, 1).is_err() {
-            let failed = |index| (index, ClientError::OutOfMemory { bytes: keys as u64 }.into());
+            let failed = |index| {
+                (
+                    index,
+                    ClientError::OutOfMemory { bytes: keys as u64 }.into(),
+                )
+            };
             failures.extend((0..all.len()).map(failed));
             return Vec::new();
         }

@@ -47,7 +47,8 @@ impl Attempts {
     fn review(&mut self, tables: &[&Table], now: Mark) -> Result<bool, Refusal> {
         let began = std::mem::replace(&mut self.mark, now);
         let is_twice = |table: &Table| tables.iter().filter(|t| t.id() == table.id()).count() > 1;
-        let is_mixed = |table: &&&Table| table.cached().has_switched_since(began) && is_twice(table);
+        let is_mixed =
+            |table: &&&Table| table.cached().has_switched_since(began) && is_twice(table);
         let Some(table) = tables.iter().find(is_mixed) else {
             return Ok(false);
         };

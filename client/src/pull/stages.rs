@@ -23,11 +23,13 @@ use super::{Outcome, PullArgs, check_missing};
 use crate::clock::now_ns;
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
 use crate::lateness::Latencies;
-use crate::limits::{CALL_KEYS_MAX, LATE_AFTER_UNKNOWN, READS_MAX, RENEWAL_WITHIN, WORK_BYTES_PER_KEY};
-use crate::room::check_room;
+use crate::limits::{
+    CALL_KEYS_MAX, LATE_AFTER_UNKNOWN, READS_MAX, RENEWAL_WITHIN, WORK_BYTES_PER_KEY,
+};
 use crate::paths::remote::RemoteShards;
 use crate::paths::remote::hints::SlotHints;
 use crate::retry::{Backoff, Retry, fault_to_report};
+use crate::room::check_room;
 use crate::router::{NodeRoute, Router};
 use crate::row_cache::Lookup;
 

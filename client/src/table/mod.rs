@@ -54,6 +54,8 @@ pub struct Table {
     shared: Arc<TableShared>,
     max_staleness_ms: Option<NonZeroU16>,
     hold: Option<Arc<()>>,
+    /// The reset of the import or restore that pushes through this handle.
+    pub(crate) fence: Option<u64>,
 }
 
 #[mneme_macros::blocking]
@@ -69,12 +71,14 @@ impl Table {
             shared,
             max_staleness_ms,
             hold: None,
+            fence: None,
         }
     }
 
     fn with_bound(&self, max_staleness: Option<Duration>) -> Self {
         let mut table = Self::new(self.shared.clone(), max_staleness);
         table.hold.clone_from(&self.hold);
+        table.fence = self.fence;
         table
     }
 
@@ -464,7 +468,7 @@ impl Table {
                 mode,
                 step: options.step,
                 lr: extras.lr,
-                fence: extras.fence,
+                fence: extras.fence.or(self.fence),
                 path: options.path.unwrap_or(self.cluster().config.path),
             };
             let span =
@@ -479,6 +483,11 @@ impl Table {
             );
             match pushing.instrument(span).await {
                 Ok(report) => Ok(report),
+                Err(NotPushed::Failed(ClientError::Refused(Refusal::Fenced { .. })))
+                    if self.fence.is_some() =>
+                {
+                    Err(Refusal::taken_over(&self.spec()).into())
+                }
                 Err(NotPushed::Failed(error)) => Err(error),
                 Err(NotPushed::OverLimit(max, rows)) => {
                     let held = self.describe().await?;

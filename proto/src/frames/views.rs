@@ -5,9 +5,9 @@ use zerocopy::little_endian::{F64, U64};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 use crate::frame::{
-    Assigned, FrameError, LoadHeader, LoadView, Missing, PUSH_BY_KEY, PUSH_FENCED, PUSH_OF_SUMS, PUSH_WITH_LR,
-    PullGroup, PullHeader, PullView, PulledHeader, PulledView, PushHeader, PushMode, PushPart,
-    PushView, PushedHeader, PushedView,
+    Assigned, FrameError, LoadHeader, LoadView, Missing, PUSH_BY_KEY, PUSH_FENCED, PUSH_OF_SUMS,
+    PUSH_WITH_LR, PullGroup, PullHeader, PullView, PulledHeader, PulledView, PushHeader, PushMode,
+    PushPart, PushView, PushedHeader, PushedView,
 };
 use crate::limits::{
     BY_KEY_PART_KEYS_MAX, CONTROL_BODY_BYTES_MAX, FRAME_GROUPS_MAX, FRAME_KEYS_MAX,

@@ -130,7 +130,10 @@ pub(crate) fn merge(
     spec.key_type
         .check(ids.map_or(KeyType::U64, |_| KeyType::String))?;
     if let (Some(terms), Values::F32(rows), PushMode::Gradient) = (extras.terms, values, mode) {
-        check_room(1, size_of_val(rows) + size_of_val(terms) + keys.len() * WORK_BYTES_PER_KEY)?;
+        check_room(
+            1,
+            size_of_val(rows) + size_of_val(terms) + keys.len() * WORK_BYTES_PER_KEY,
+        )?;
         return sums::merge(router, keys, rows, terms);
     }
     let (value_bytes, bytes) = payload(spec, mode, &extras, keys, values)?;
