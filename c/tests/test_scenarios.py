@@ -40,7 +40,10 @@ def test_on_any_path(cluster: Cluster, scenarios: pathlib.Path, name: str) -> No
     cluster.play([scenarios, name, "auto"])
 
 
-@pytest.mark.parametrize(("name", "path"), [("allocations", "local"), ("forks", "quic"), ("pushes_at_exit", "tcp"), ("too_large", "tcp")])
+@pytest.mark.parametrize(
+    ("name", "path"),
+    [("allocations", "local"), ("forks", "quic"), ("pushes_at_exit", "tcp"), ("too_large", "tcp")],
+)
 def test_without_sanitizer(cluster: Cluster, scenarios: pathlib.Path, name: str, path: str) -> None:
     """One replaces malloc, and the sanitizer's own malloc is not safe across a fork."""
     cluster.play([scenarios.with_name("plain"), name, path])

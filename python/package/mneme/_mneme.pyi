@@ -217,7 +217,13 @@ class FailedPush:
 
 class Table:
     def __new__(
-        cls, link: Link, name: str, now: bool, max_staleness: float | None, like: Table | None, fence: int | None
+        cls,
+        link: Link,
+        name: str,
+        now: bool,
+        max_staleness: float | None,
+        like: Table | None,
+        fence: int | None,
     ) -> Any: ...
     @property
     def _fence(self) -> int | None: ...

@@ -140,7 +140,9 @@ class Client(Bundles, Caches):
                 for why in errors + ([not_confirmed(calls)] if calls else []):
                     warnings.warn(str(why), RuntimeWarning, stacklevel=2)
             else:
-                raise_first([own for own in map(outcome, calls) if isinstance(own, Exception)] + errors)
+                raise_first(
+                    [own for own in map(outcome, calls) if isinstance(own, Exception)] + errors
+                )
         finally:
             self._link.close()
             shutdown.clients.discard(self)

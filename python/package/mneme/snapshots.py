@@ -144,7 +144,11 @@ class Snapshots:
     """
 
     def __init__(
-        self, link: _mneme.Link, place: str | os.PathLike[str], deadline: float | None, _pushes: Pushes | None = None
+        self,
+        link: _mneme.Link,
+        place: str | os.PathLike[str],
+        deadline: float | None,
+        _pushes: Pushes | None = None,
     ) -> None:
         if not isinstance(place, str):
             place = os.path.join(os.path.abspath(files.local_path("place", place)), "")

@@ -131,7 +131,9 @@ class Table(_mneme.Table):
         of this client. `None` turns that off. Lookups that train, `missing="init"`, scans, exports
         and checkpoints ignore it.
         """
-        return Table(self._client, self.name, True, 0 if seconds is None else seconds, self, self._fence)
+        return Table(
+            self._client, self.name, True, 0 if seconds is None else seconds, self, self._fence
+        )
 
     def fenced(self) -> Table:
         """Another handle, whose pushes the nodes refuse once the table has been reset or restored.
