@@ -13,7 +13,8 @@ use mneme_net::background::boxed_from;
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{
-    FrameKind, PUSH_BY_KEY, PUSH_OF_SUMS, PUSH_WITH_LR, PushHeader, PushPart, PushedView,
+    FrameKind, PUSH_BY_KEY, PUSH_FENCED, PUSH_OF_SUMS, PUSH_WITH_LR, PushHeader, PushPart,
+    PushedView,
 };
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex};
 use mneme_proto::refusal::Refusal;
@@ -143,7 +144,7 @@ impl<'a> Call<'a> {
     fn begin_push(self, parts: &[(Part, Sequence)]) -> Result<Sending, NodeFault> {
         let first = &parts[0].0;
         let node = self.node(first.shard())?;
-        let frame = encode(self.router, parts);
+        let frame = encode(self.router, &node, parts);
         Ok(Sending::begin(Exchange::new(
             &node,
             first.push.path,
@@ -233,6 +234,10 @@ fn pushed(exchanged: Exchanged, parts: &[(Part, Sequence)]) -> Reply {
             Ok(results) => Reply::Pushed(results),
             Err(why) => Reply::Unanswered(NodeFault::Malformed(why)),
         },
+        // This first frame has shown that the node is of 0.7.0, so the next will have no fence.
+        Exchanged::Refused(Refusal::Malformed { why }) if parts[0].0.push.fence.is_some() => {
+            Reply::Failed(NodeFault::Malformed(why))
+        }
         Exchanged::Refused(refusal) => Reply::Failed(NodeFault::Refused(refusal)),
         Exchanged::NotSent(fault) => Reply::Failed(fault),
         Exchanged::InDoubt(fault) => Reply::Unanswered(fault),
@@ -244,11 +249,12 @@ fn malformed(why: &str) -> NodeFault {
 }
 
 /// The frame of these parts. Only its head is written; keys and values are not copied.
-fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
+fn encode(router: &Router, node: &NodeLink, parts: &[(Part, Sequence)]) -> Outgoing {
     let push = &parts[0].0.push;
     let keys: usize = parts.iter().map(|(part, _)| part.keys()).sum();
     let terms_bytes = || -> usize { parts.iter().map(|own| own.0.ranges().terms.len()).sum() };
     let has_sums = push.merged.has_sums() && push.merged.prefers_terms(keys, terms_bytes());
+    let fence = push.fence.filter(|_| !node.quic.lacks_fence());
     let header = PushHeader {
         table: router.table.0.into(),
         step: push.step.into(),
@@ -260,13 +266,18 @@ fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
         flags: if push.merged.by_key {
             PUSH_BY_KEY
         } else {
-            push.lr.map_or(0, |_| PUSH_WITH_LR) + u8::from(has_sums) * PUSH_OF_SUMS
+            push.lr.map_or(0, |_| PUSH_WITH_LR)
+                + u8::from(has_sums) * PUSH_OF_SUMS
+                + fence.map_or(0, |_| PUSH_FENCED)
         },
         reserved: 0,
     };
-    let fixed_bytes = size_of_val(&header) + push.lr.map_or(0, |lr| size_of_val(&lr));
+    let fixed_bytes = size_of_val(&header) + size_of::<(u64, f64)>();
     let mut head = Vec::with_capacity(fixed_bytes + parts.len() * size_of::<PushPart>());
     head.extend_from_slice(header.as_bytes());
+    if let Some(fence) = fence {
+        head.extend_from_slice(&fence.to_le_bytes());
+    }
     head.extend(push.lr.into_iter().flat_map(f64::to_le_bytes));
     for (part, sequence) in parts {
         let part = PushPart {

@@ -140,6 +140,12 @@ impl QuicNode {
         }
     }
 
+    /// Whether the node is known to speak wire 7, whose pushes have no fence.
+    pub(crate) fn lacks_fence(&self) -> bool {
+        let mut links = self.links.iter().filter_map(PeerLink::last);
+        links.any(|link| link.version() <= 7)
+    }
+
     /// The fault of a request whose deadline has passed after it has `waited` this long.
     pub(crate) fn why_late(&self, waited: Duration) -> NodeFault {
         if self.is_connected() {
