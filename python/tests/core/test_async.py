@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import pathlib
 import signal
+import threading
 
 import mneme
 import numpy as np
@@ -234,15 +235,26 @@ WHOLE = {
 
 
 @pytest.mark.parametrize("call", WHOLE)
-def test_a_call_on_a_whole_table_follows_background_pushes(cluster, name, tmp_path, call) -> None:
-    table = cluster.create_table(name, dim=16, optimizer=None, durability="memory")
-    rows = np.ones((20_000, 16), np.float32)
-    for first in reversed(range(0, 200_000, len(rows))):
-        table.push_async(np.arange(first, first + len(rows)), rows, mode="assign")
+def test_a_call_on_a_whole_table_follows_background_pushes(
+    cluster, name, tmp_path, monkeypatch, call
+) -> None:
+    """A push by name from an event loop is begun by a thread, which is held up here."""
+    table = cluster.create_table(name, dim=1, optimizer=None)
+    has_returned, begin = threading.Event(), mneme._mneme.begin_pushes
+
+    def begin_late(*arguments):
+        has_returned.wait(0.5)
+        return begin(*arguments)
+
+    async def push():
+        cluster.push_many_async({name: ([0, 1], [[1.0]] * 2)}, mode="assign")
+
+    monkeypatch.setattr(mneme._mneme, "begin_pushes", begin_late)
+    asyncio.run(push())
     found = WHOLE[call](cluster, table, tmp_path)
+    has_returned.set()
     table.flush()
-    assert found == len(table) + (call == "erase") == 200_000
-    cluster.drop(name)
+    assert found == len(table) + (call == "erase") == 2
 
 
 def test_a_bundle_is_not_committed_without_a_background_push(cluster, name) -> None:

@@ -93,7 +93,9 @@ def test_a_description_outlasts_a_killed_node_of_this_host(path) -> None:
         node = client.start_node("doomed")
         table = client.create_table("t", dim=1, replicas=2, shards=8, optimizer=None)
         table.push(range(64), [[1.0]] * 64, mode="assign")
-        assert len(table) == 64
+        for _ in range(3):  # the client finds the nodes' sockets
+            table.push(range(64), table.pull(range(64)), mode="assign")
+            assert len(table) == 64
         node.kill()
         node.wait()
         assert len(table) == 64

@@ -100,16 +100,17 @@ def test_the_nodes_refuse_a_step_that_its_job_has_checked(cluster, other, attach
     """The job is paused between its own check and its push."""
     model, optimizer = job(cluster, attach.prefix, kind)
     mneme.torch.save(train(model, optimizer, range(2)), tmp_path)
-    second, table = job(other, attach.prefix, kind)[0], other.table(f"{attach.prefix}.words")
+    table = other.table(f"{attach.prefix}.words")
     name = "begin_pushes" if kind in ("attach-overlap", "asynchronous") else "push_many"
-    push, rows = getattr(mneme._mneme, name), table.pull(range(24))
+    push, rows = getattr(mneme._mneme, name), []
 
-    def load_and_push(*arguments):
+    def reset_and_push(*arguments):
         patch.stop()
-        mneme.torch.load(second, tmp_path)
+        table.reset()
+        rows.extend(table.pull(range(24)))
         return push(*arguments)
 
-    (patch := mock.patch.object(mneme._mneme, name, load_and_push)).start()
+    (patch := mock.patch.object(mneme._mneme, name, reset_and_push)).start()
     with pytest.raises(**STOPPED):
         train(model, optimizer, [0])(batch(0))
         optimizer.flush()
