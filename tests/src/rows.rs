@@ -104,7 +104,7 @@ impl Rows {
     #[must_use]
     pub fn create(client: &Client, spec: TableSpec) -> Self {
         let name = spec.name.clone();
-        let mut options = CreateOptions::default();
+        let mut options = CreateOptions::default().rounding(Some(spec.rounding));
         let made = wait_for(SOON, "a new table", || {
             let made = client.create_table_with(spec.clone(), options);
             options = options.exist_ok(true);

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import subprocess
 from typing import Any
 
 import ml_dtypes
 import mneme
 import numpy as np
 import pytest
+from nodes import MNEME
+from programs import environment
 
 
 @pytest.fixture(scope="module")
@@ -192,3 +195,14 @@ def test_a_narrow_table_keeps_small_steps_by_default(cluster, name, tmp_path) ->
         assert own.describe()["rounding"] == "nearest"
     with pytest.raises(mneme.InvalidError, match="rounding"):
         create("-old", rounding="stochastic")
+
+
+def test_the_command_line_has_the_same_rules_for_narrow_rows(cluster, name) -> None:
+    def run(line):
+        command = [*MNEME, *line.split()]
+        return subprocess.run(command, env=environment(cluster), capture_output=True, text=True)
+
+    run(f"table create {name} --kind hashed --dtype f16 --dim 1 --optimizer sgd").check_returncode()
+    assert cluster.describe(name)["rounding"] == "stochastic"
+    refused = run(f"push {name} --mode assign --keys 1 --values [[70000]]")
+    assert refused.returncode and "70000 is out of range of f16" in refused.stderr

@@ -33,7 +33,7 @@ fn every_dtype_in_one_row() {
     push(
         &mneme,
         "assign",
-        "[[0.5, 65520, 0.26911, 464, \"NaN\", -128, 255]]",
+        "[[0.5, \"Infinity\", 0.26911, 464, \"NaN\", -128, 255]]",
         &[],
     );
     let row = pull(&mneme, &[]);

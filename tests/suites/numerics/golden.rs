@@ -135,7 +135,17 @@ fn every_format_is_rounded_as_the_reference_rounds() {
             .iter()
             .flat_map(|c| bits(c, dtype.word()).to_le_bytes()[..size].to_vec())
             .collect();
-        rows.assign(&keys, &values);
+        // A value that overflows is refused, so its infinity is assigned in its place.
+        let mut given = vec![0.0; values.len()];
+        mneme_proto::numeric::widen(dtype, &wanted, &mut given);
+        for (given, value) in given.iter_mut().zip(&values) {
+            if given.is_finite() || !value.is_finite() {
+                *given = *value;
+            } else {
+                assert!(rows.push(PushMode::Assign, &[0], &[*value]).is_err());
+            }
+        }
+        rows.assign(&keys, &given);
         assert_eq!(rows.stored(&keys), wanted, "{dtype}");
         // Pulling the rows as f32 is exact, so assigning them again gives the same bits.
         let widened = rows.pull(&keys);
