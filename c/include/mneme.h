@@ -53,7 +53,7 @@ extern "C" {
 #define MNEME_ERROR_MISSING_KEYS 8
 /* A push has a NaN or an infinity, or would produce one. */
 #define MNEME_ERROR_NOT_FINITE 9
-/* A limit or a tenant's quota is reached. */
+/* A limit or a tenant's quota is reached, or the process has too little memory for the call. */
 #define MNEME_ERROR_LIMIT 10
 /* A node cannot be reached, or the catalogue has not answered in time. */
 #define MNEME_ERROR_UNAVAILABLE 11
@@ -404,7 +404,8 @@ int mneme_push(const mneme_table *table, uint32_t mode, const uint64_t *keys, si
                mneme_failed_push **failed);
 
 /* Copies a push and applies it in the background. Pushes of a client to one key keep their
- * order. mneme_flush() tells the result. If this call fails, nothing was queued.
+ * order. mneme_flush() tells the result. If this call fails, nothing was queued. `exit` waits
+ * for the push, and gives the status 120 if it has failed and no flush has returned that.
  *
  * It blocks while too many pushes to the table are in flight. The deadline starts afterwards. */
 int mneme_push_async(const mneme_table *table, uint32_t mode, const uint64_t *keys, size_t count,

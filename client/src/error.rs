@@ -102,10 +102,7 @@ pub enum ClientError {
         why: String,
     },
     /// This process cannot allocate the memory that the call needs. No push was sent.
-    #[error(
-        "the call needs {} of memory, which this process cannot get: make several smaller calls",
-        mneme_proto::readable::bytes(*bytes)
-    )]
+    #[error("this process cannot allocate {bytes} B for the call: make several smaller calls")]
     OutOfMemory {
         /// The size that could not be allocated.
         bytes: u64,

@@ -495,8 +495,8 @@ pub async fn pull_many_into<'t, 's>(
 impl Client {
     /// Pulls from several tables at once. Their requests to one node share frames. Returns what
     /// [`Table::pull`] returns for each pull, in order; one that fails does not fail the others.
-    /// A node answers a frame as a whole, so its tables wait for the slowest of them. All pulls of one
-    /// sealed table read the same version.
+    /// A node answers a frame as a whole, so its tables wait for the slowest of them. All pulls
+    /// of one sealed table read the same version.
     pub async fn pull_many(
         &self,
         pulls: Vec<TablePull<'_>>,

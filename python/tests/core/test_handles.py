@@ -78,7 +78,7 @@ def test_a_fenced_handle_pushes_until_a_reset(cluster, name, path) -> None:
             lambda: client.push_many({fenced: (keys, ones)}),
             lambda: again.push(keys, ones, mode="add"),
         ):
-            with pytest.raises(mneme.FencedError, match=f"restored or reset table '{name}'"):
+            with pytest.raises(mneme.FencedError, match=f"reset table 'default/{name}'"):
                 push()
         again._client.close()
         assert len(plain) == 0
