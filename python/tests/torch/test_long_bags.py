@@ -14,9 +14,10 @@ from torch import nn
 from torch.testing import assert_close
 
 KINDS = [{"kind": "dense", "rows": 3000}, {"shards": 8}, {"max_rows": 10_000, "evict": "lru"}]
+NARROW = {"dtype": "bf16", "rounding": "nearest", "replicas": 2, "durability": "disk"}
 
 
-@pytest.mark.parametrize("kind", [*KINDS, {"dtype": "bf16", "replicas": 2, "durability": "disk"}])
+@pytest.mark.parametrize("kind", [*KINDS, NARROW])
 @pytest.mark.parametrize("path", ["tcp", "local"])
 def test_the_gradients_of_bags_give_the_bits_of_those_of_keys(cluster, create, kind, path):
     def train(reads_gradients):
