@@ -30,7 +30,7 @@ def after_steps(table, keys=KEYS):
     ("rule", "options", "settings"),
     [
         ("sgd", {"lr": 2}, {}),
-        ("adagrad", {"acc0": 5}, {"dtype": "f16", "replicas": 2}),
+        ("adagrad", {"acc0": 5}, {"dtype": "f16", "rounding": "nearest", "replicas": 2}),
         ("adamw", {"beta1": 0.5}, {"kind": "hashed"}),
     ],
 )
