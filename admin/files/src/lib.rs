@@ -450,8 +450,10 @@ pub fn keys_and_doubt(path: &Path) -> Result<(Spool, Option<Doubt>), FileError> 
 #[doc(hidden)]
 #[derive(Debug)]
 pub enum Doubt {
-    /// The first line of a single column may be a header or a key.
+    /// The first line may be a header, or have a key.
     FirstLine,
+    /// The lines above this one were skipped. The flag says whether they have a number.
+    Title(u64, bool),
     /// This column was taken, although its name does not single it out.
     Column(String),
 }
@@ -465,6 +467,12 @@ impl Doubt {
                 "it has no column `keys`, and '{column}' may not be the key column: rename the key \
                  column to `keys`"
             )),
+            Self::Title(line, has_number) => (has_number || key_type == KeyType::String).then(|| {
+                format!(
+                    "the lines above line {line} may be a title or name keys: begin the file with \
+                     its header"
+                )
+            }),
             Self::FirstLine => (key_type == KeyType::String).then(|| {
                 "it has no column `keys`, and its first line may be a header or a key: add that \
                  header, or give a .txt file"

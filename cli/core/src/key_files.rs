@@ -6,9 +6,30 @@ use anyhow::{anyhow, bail};
 use mneme_client::KeyType;
 use mneme_files::{RowKeys, keys_and_doubt};
 
-/// The keys of a file, and what had to be guessed to find them, with the remedy. A command warns of
-/// that, or refuses the file if it cannot be undone. A file without bytes has no keys.
+/// The keys of a file, and what had to be guessed to find them, with the remedy.
 pub fn of_file(path: &Path, key_type: KeyType) -> anyhow::Result<(RowKeys, Option<String>)> {
+    let (keys, guess) = read(path, key_type)?;
+    let keys = keys.into_type(key_type);
+    let keys = keys.map_err(|why| anyhow!("{}: {why}", path.display()))?;
+    Ok((keys, guess))
+}
+
+/// The keys of a file whose rows are to be removed. Any guess refuses the file.
+pub fn to_remove(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys> {
+    let keys = as_written(path, key_type)?.into_type(key_type);
+    keys.map_err(|why| anyhow!("{}: {why}", path.display()))
+}
+
+/// As [`to_remove`], but integers that are text stay text, because `007` and `7` have other hashes.
+pub fn as_written(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys> {
+    match read(path, key_type)? {
+        (keys, None) => Ok(keys),
+        (_, Some(guess)) => bail!("{guess}"),
+    }
+}
+
+/// A file without bytes has no keys.
+fn read(path: &Path, key_type: KeyType) -> anyhow::Result<(RowKeys, Option<String>)> {
     let name = path.display();
     let is_empty = path
         .metadata()
@@ -45,7 +66,5 @@ pub fn of_file(path: &Path, key_type: KeyType) -> anyhow::Result<(RowKeys, Optio
         }
         keys = RowKeys::of_strings(all);
     }
-    let keys = keys.into_type(key_type);
-    let keys = keys.map_err(|why| anyhow!("{name}: {why}"))?;
     Ok((keys, guess.map(|why| format!("{name}: {why}"))))
 }

@@ -222,7 +222,7 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
                 path.display()
             );
         }
-        deleted = super::keys::to_import(path, key_type)?;
+        deleted = mneme_cli_core::key_files::to_remove(path, key_type)?;
     }
     let import = Import::from(&command.args)
         .merge(command.merge)

@@ -10,19 +10,22 @@ use crate::failure::Usage;
 use crate::output::warn;
 use mneme_files::{RowKeys, is_padded, padded_warning};
 
-/// The keys of a file for an import, which itself warns of blanks around ids.
-pub(super) fn to_import(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys> {
+/// The keys of a file for a pull.
+pub(super) fn of_file(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys> {
     let (keys, guess) = key_files::of_file(path, key_type)?;
     warn(guess);
-    Ok(keys)
+    Ok(with_padded_warning(keys))
 }
 
-/// The keys of a file for a pull or a push.
-pub(super) fn of_file(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys> {
-    let keys = to_import(path, key_type)?;
+/// The keys of a file for a push that deletes.
+pub(super) fn to_delete(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys> {
+    key_files::to_remove(path, key_type).map(with_padded_warning)
+}
+
+fn with_padded_warning(keys: RowKeys) -> RowKeys {
     let padded = keys.strings.iter().flatten().filter(|id| is_padded(id));
     warn(padded_warning(padded.count() as u64));
-    Ok(keys)
+    keys
 }
 
 /// The keys of `--keys`. String ids are one line of CSV: quotes keep a comma in one.

@@ -215,7 +215,7 @@ impl PushInput {
     ) -> anyhow::Result<Self> {
         if mode == Mode::Delete {
             return Ok(Self {
-                keys: super::keys::of_file(path, spec.key_type)?,
+                keys: super::keys::to_delete(path, spec.key_type)?,
                 values: Vec::new(),
                 dtype: None,
             });

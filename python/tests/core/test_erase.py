@@ -63,3 +63,31 @@ def test_an_older_snapshot_warns_or_is_refused(cluster, name, tmp_path):
         snapshots.restore(replace=True, refuse_erased=True)
     with pytest.warns(UserWarning, match="erased after the snapshot"):
         snapshots.restore(replace=True)
+
+
+@pytest.mark.parametrize("how", ["erase", "merge", "push"])
+def test_no_line_of_a_file_of_keys_is_skipped(cluster, cli, name, tmp_path, how):
+    ids, gone = ["SKU-1A", "SKU-2B", "40117"], tmp_path / "gone.csv"
+    users = cluster.create_table(name, dim=1, key_type="string", shards=1)
+    (tmp_path / "none.csv").write_text("sku,x\n")
+    live = name if how == "push" else f"{name}-live"
+    command = {
+        "erase": ("table", "erase", name, live, "--keys-file"),
+        "merge": ("import", live, tmp_path / "none.csv", "--seal", "--merge", "--delete-keys"),
+        "push": ("push", name, "--mode", "delete", "--file"),
+    }[how]
+    for text, is_clear in [
+        ("sku,\nSKU-1A,\nSKU-2B,asked twice\n40117,\n", True),
+        ("sku,reason,\nSKU-1A,sold out,\nSKU-2B,old model,check\n40117,returned,\n", True),
+        ("Old items,\nsku,reason\nSKU-1A,sold out\nSKU-2B,old model\n40117,returned\n", False),
+        ("SKU-1A,\nsku,count\nSKU-2B,1\n40117,2\n", False),
+        ("SKU-1A,sold out\nSKU-2B,old model\n40117,returned\n", False),
+        ("SKU-1A,sold out\n", False),
+    ]:
+        users.push([*ids, "kept"], [[1]] * 4, mode="assign")
+        if live != name:
+            cluster.publish(live, source=name)
+        gone.write_text(text)
+        ended = cli(*command, gone, check=False)
+        left = cluster.table(live).pull(ids).ravel().tolist()
+        assert (ended.returncode, left) == ((0, [0] * 3) if is_clear else (1, [1] * 3)), text

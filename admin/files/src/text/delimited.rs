@@ -382,26 +382,36 @@ fn read(
 /// The keys of a file, whatever else it holds. A single column needs no header.
 pub(crate) fn keys(path: &Path, doubt: &mut Option<Doubt>) -> Result<Option<Spool>, FileError> {
     let unsuitable = |why: String| FileError::unsuitable(path, why);
-    let sheet = Sheet::open(path)?;
     // An id may read like the name of an id column, as `SKU-123A` and `ann@mail.co.id` do.
     let is_like_id = |name: &str| name.contains(|c: char| !c.is_alphabetic() && !"_ #".contains(c));
-    let mut first_line = None;
-    if let [only] = &sheet.fields[..] {
-        if !names::may_hold_keys(&only.name) {
-            *doubt = Some(Doubt::FirstLine);
-            return super::keys(path).map(Some);
-        }
-        first_line = is_like_id(&only.name).then_some(Doubt::FirstLine);
+    // An id with a remark beside it also looks like a header below a title.
+    let start = table_start(path).filter(|start| start.has_header);
+    let names_ids = |name: &String| names::may_hold_keys(name) && !is_like_id(name);
+    let below_title = start.as_ref().filter(|own| own.names.iter().any(names_ids));
+    let sheet = Sheet::open_at(path, below_title)?;
+    if let [only] = &sheet.fields[..]
+        && !names::may_hold_keys(&only.name)
+    {
+        *doubt = Some(Doubt::FirstLine);
+        return super::keys(path).map(Some);
     }
-    let has_header = (sheet.fields.iter()).any(|field| names::may_hold_keys(&field.name));
-    if has_header && sheet.records()?.next().is_none() {
-        *doubt = first_line;
+    let doubt_above = |key_name: &str| match below_title {
+        Some(start) => Some(Doubt::Title(start.line, start.is_below_number)),
+        // It may be a title such as `Old product ids`, above any column.
+        None if start.is_some() && key_name.contains(' ') => Some(Doubt::Column(key_name.into())),
+        None => is_like_id(key_name).then_some(Doubt::FirstLine),
+    };
+    let mut fields = sheet.fields.iter();
+    if let Some(named) = fields.find(|field| names::may_hold_keys(&field.name))
+        && sheet.records()?.next().is_none()
+    {
+        *doubt = doubt_above(&named.name);
         return Ok(Some(Spool::new(KeyType::String)));
     }
     let Some(at) = columns::only_key(&sheet.fields, true, doubt).map_err(unsuitable)? else {
         return Ok(None);
     };
-    *doubt = doubt.take().or(first_line);
+    *doubt = doubt.take().or(doubt_above(&sheet.fields[at].name));
     let mut options = ReadOptions::default();
     options.wanted.key_type = Some(KeyType::String);
     let mut key = KeyColumn::new(&sheet, at, &options).map_err(unsuitable)?;

@@ -99,7 +99,12 @@ fn is_header(first: &Record, second: Option<&Record>) -> bool {
 impl<'a> Sheet<'a> {
     /// Reads the whole file, with the first way of quoting that fits it.
     pub fn open(path: &'a Path) -> Result<Self, FileError> {
-        let (delimiter, skipped) = match (table_start(path), named_delimiter(path)) {
+        Self::open_at(path, table_start(path).as_ref())
+    }
+
+    /// As [`Sheet::open`]. Without a `start`, no line is taken for a title.
+    pub fn open_at(path: &'a Path, start: Option<&TableStart>) -> Result<Self, FileError> {
+        let (delimiter, skipped) = match (start, named_delimiter(path)) {
             (Some(start), _) if start.has_header => (start.delimiter, start.line - 1),
             (_, Some(delimiter)) => (delimiter, 1),
             _ => (delimiters(path)?.first().copied().unwrap_or(b','), 0),
@@ -236,6 +241,10 @@ pub(super) struct TableStart {
     delimiter: u8,
     /// Whether it has a clear header, and no line above that could be a row.
     pub has_header: bool,
+    /// The cells of its first line.
+    pub names: Vec<String>,
+    /// Whether a cell above it is a number.
+    pub is_below_number: bool,
 }
 
 /// Finds the table, if there are title lines above it.
@@ -276,6 +285,8 @@ pub(super) fn table_start(path: &Path) -> Option<TableStart> {
     Some(TableStart {
         line: first.line,
         delimiter,
+        is_below_number: above.clone().any(|line| line.cells().any(is_number)),
         has_header: header.is_some() && has_names && above.all(is_title),
+        names: first.cells().map(str::to_owned).collect(),
     })
 }

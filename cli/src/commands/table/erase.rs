@@ -58,10 +58,8 @@ pub(super) fn run(args: &EraseArgs, session: &Session) -> anyhow::Result<()> {
         Err(error) => error,
     };
     let erase = erase.keys(match &args.keys_file {
-        Some(path) => match key_files::of_file(path, key_type)? {
-            (keys, None) => keys,
-            (_, Some(guess)) => bail!("{guess}"),
-        },
+        Some(path) if args.hash_ids => key_files::to_remove(path, key_type)?,
+        Some(path) => key_files::as_written(path, key_type)?,
         None => keys::of_argument(args.keys.as_deref(), key_type).map_err(with_hint)?,
     });
     let erased = interruptible(session, |show| erase.run_with(&client, show))?;
