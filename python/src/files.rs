@@ -156,23 +156,34 @@ pub fn import_file(
     })
 }
 
+/// The options of `mneme table erase`, under the same names.
+#[derive(Debug, FromPyObject)]
+#[pyo3(from_item_all)]
+pub struct EraseOptions {
+    hash_ids: bool,
+    dry_run: bool,
+    release_mutable: bool,
+    release_previous: bool,
+    only_named: bool,
+}
+
 /// Erases rows. Returns what `mneme table erase --json` prints.
 #[pyfunction]
 pub fn erase(
     py: Python<'_>,
     link: &Link,
     tables: Vec<String>,
-    keys_and_hash_ids: (Keys<'_>, bool),
-    dry_run: bool,
-    release_mutable: bool,
+    keys: Keys<'_>,
+    options: EraseOptions,
     deadline: Option<f64>,
 ) -> PyResult<String> {
-    let (keys, hash_ids) = keys_and_hash_ids;
     let erase = mneme_admin::Erase::new(&tables)
         .keys(keys)
-        .hash_ids(hash_ids)
-        .dry_run(dry_run)
-        .release_mutable(release_mutable)
+        .hash_ids(options.hash_ids)
+        .dry_run(options.dry_run)
+        .release_mutable(options.release_mutable)
+        .release_previous(options.release_previous)
+        .only_named(options.only_named)
         .deadline(deadline_of(py, deadline)?);
     let first = tables.first().map_or("", String::as_str);
     report_import(py, link, first, |client, check| {

@@ -2,6 +2,7 @@
 //!
 //! No list of erased keys is kept: it would be personal data itself. Every step can be repeated.
 
+mod others;
 mod report;
 mod table;
 
@@ -15,17 +16,15 @@ use mneme_files::RowKeys;
 use mneme_proto::bundle::BundleName;
 use mneme_proto::cache::not_for_caches;
 use mneme_proto::health::Sickness;
-use mneme_proto::map::{TableMap, TableState};
-use mneme_proto::publish::{FoundRows, Source};
+use mneme_proto::map::TableState;
 
 use crate::limits::ERASURE_ROUNDS_MAX;
 use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::text::joined;
-use crate::version::current_map;
-use crate::{AdminError, keyed};
+use crate::{AdminError, bulk, keyed};
 pub use report::{Erased, ErasedTable};
-use table::{TableErasure, served_rows};
+use table::TableErasure;
 
 /// An erasure, with the options of `mneme table erase`.
 ///
@@ -46,6 +45,8 @@ pub struct Erase {
     hash_ids: bool,
     dry_run: bool,
     release_mutable: bool,
+    release_previous: bool,
+    only_named: bool,
     deadline: Option<Duration>,
 }
 
@@ -59,6 +60,8 @@ impl Erase {
             hash_ids: false,
             dry_run: false,
             release_mutable: false,
+            release_previous: false,
+            only_named: false,
             deadline: None,
         }
     }
@@ -74,6 +77,12 @@ impl Erase {
         /// Deletes all the mutable rows that a sealed version replaced, if they have one of the
         /// keys. They may be the only copy of a training's state.
         pub fn release_mutable(bool);
+        /// Deletes a previous version instead of rewriting it, and also if its room is needed. The
+        /// table then loses its rollback.
+        pub fn release_previous(bool);
+        /// Only warns of the rows in tables that are not named, such as copies and sources, and of
+        /// those under the other form of an id. Otherwise they are in [`Erased::remaining`].
+        pub fn only_named(bool);
         /// The deadline of each step. `None` stands for
         /// [`LONG_STEP_DEADLINE`](crate::limits::LONG_STEP_DEADLINE), and for 20 s where mutable
         /// rows are deleted.
@@ -140,6 +149,10 @@ impl Erase {
             erased.remaining.clear();
             return Ok(erased);
         }
+        for table in &tables {
+            let checked = bulk::check_path(client, table);
+            checked.map_err(|error| AdminError::from(error).about(bulk::NO_PATH))?;
+        }
         erased.warnings.extend(keyed::padded_ids_warning(&keys));
         if key_type_of(&tables)? == KeyType::U64 {
             keys.strings = None;
@@ -173,34 +186,17 @@ impl Erase {
             )
         };
         erased.remaining.extend(tables.iter().map(late));
-        let missed = self.missed_warning(&erased, &done, &keys);
+        self.report_others(client, &done, &keys, &mut erased)?;
+        let missed = self.missed_warning(&erased);
         erased.warnings.extend(missed);
-        erased.copies = copies_of(client, &done, &keys.numbers)?;
-        erased.warnings.extend(self.advice(
-            "other tables were published from these, and may have the rows too",
-            &erased.copies,
-        ));
-        erased.warnings.extend(self.advice(
-            "these tables were published from others that may still have the rows, so the next \
-             publish would bring them back",
-            &sources_of(client, &done, &keys)?,
-        ));
         erased.remaining.extend(of_nodes(client)?);
         let repositories = client.repositories()?;
         erased.repositories = repositories.into_iter().map(|own| own.name).collect();
         Ok(erased)
     }
 
-    /// Advises the same erasure for other tables, if there are any.
-    fn advice(&self, why: &str, tables: &[String]) -> Option<String> {
-        let option = if self.hash_ids { " --hash-ids" } else { "" };
-        let names = tables.join(" ");
-        (!tables.is_empty())
-            .then(|| format!("{why}: run `mneme table erase {names}{option}` with the same keys"))
-    }
-
     /// The warning of an erasure that may have looked for the wrong keys.
-    fn missed_warning(&self, erased: &Erased, tables: &[Table], keys: &RowKeys) -> Option<String> {
+    fn missed_warning(&self, erased: &Erased) -> Option<String> {
         let mut ids = self.keys.strings.iter().flatten();
         let has_missed = erased.tables.iter().all(|own| own.rows < erased.keys);
         if has_missed && ids.any(|id| id.contains([',', '\t'])) {
@@ -211,17 +207,9 @@ impl Erase {
         if !erased.remaining.is_empty() || erased.tables.iter().any(ErasedTable::had_rows) {
             return None;
         }
-        let is_hashed = |table: &Table| table.spec().dense_layout().is_none();
-        let cause = if keys.strings.is_some() || !tables.iter().any(is_hashed) {
-            ""
-        } else if self.hash_ids {
-            "; if they are the tables' own integer keys, leave --hash-ids out"
-        } else {
-            "; if the tables have hashed string ids, give --hash-ids"
-        };
-        Some(format!(
-            "none of the keys was found: they are erased already, or belong to another table{cause}"
-        ))
+        let line =
+            "none of the keys was found: they are erased already, or belong to another table";
+        Some(line.into())
     }
 
     /// Opens all tables, each once, and checks that the client may erase their rows.
@@ -232,7 +220,7 @@ impl Erase {
                 Some((bundle, short)) => {
                     tables.extend(of_bundle(client, bundle, short, &mut erased.remaining)?)
                 }
-                None => tables.push(by_name(client, name, &mut erased.warnings)?),
+                None => tables.push(by_name(client, name)?),
             }
         }
         let mut seen = BTreeSet::new();
@@ -285,68 +273,11 @@ fn key_type_of(tables: &[Table]) -> Result<KeyType, AdminError> {
     }
 }
 
-fn by_name(client: &Client, name: &str, warnings: &mut Vec<String>) -> Result<Table, AdminError> {
-    let table = client.table(name).map_err(|error| {
+fn by_name(client: &Client, name: &str) -> Result<Table, AdminError> {
+    client.table(name).map_err(|error| {
         let line = format!("'{name}' is a bundle: name its table, as {name}:TABLE");
         (client.bundle_record(name)).map_or(error.into(), |_| AdminError::Options(line))
-    })?;
-    let spec = table.spec();
-    if let Some((bundle, _, short)) = BundleName::of_table(&spec.tenant, &spec.name)
-        && client.bundle_record(&bundle.to_string()).is_ok()
-    {
-        warnings.push(format!(
-            "table '{name}' belongs to one version of a bundle: name {bundle}:{short} to erase \
-             from all versions"
-        ));
-    }
-    Ok(table)
-}
-
-/// The names of the other tables that were published from the `erased` ones. A table of a bundle
-/// has only one version, so it is left out if that has none of the keys.
-fn copies_of(client: &Client, erased: &[Table], keys: &[u64]) -> Result<Vec<String>, ClientError> {
-    let lacks_keys = |map: &TableMap| {
-        let search = |table: Table| table.find_rows(map.generation, keys, None);
-        let is_none =
-            |found: FoundRows| found.keys.is_empty() && found.shards.len() == map.shards.len();
-        BundleName::of_table(&map.spec.tenant, &map.spec.name).is_some()
-            && map.options.protected
-            && (map.state, map.previous.0) == (TableState::Sealed, 0)
-            && client
-                .table_by_id(map.table)
-                .and_then(search)
-                .is_ok_and(is_none)
-    };
-    let sources = Vec::from_iter(erased.iter().map(|table| Source::of(&table.spec())));
-    let mut names = Vec::new();
-    for other in client.list_tables()? {
-        if erased.iter().all(|table| table.id() != other.table)
-            && let Some(map) = current_map(client, other.table)?
-            && map.options.sources.iter().any(|own| sources.contains(own))
-            && !lacks_keys(&map)
-        {
-            names.push(map.spec.full_name());
-        }
-    }
-    Ok(names)
-}
-
-/// The names of the other tables that the `erased` ones were published from, unless a pull shows
-/// that they have none of the keys.
-fn sources_of(
-    client: &Client,
-    erased: &[Table],
-    keys: &RowKeys,
-) -> Result<Vec<String>, ClientError> {
-    let sources = Vec::from_iter(erased.iter().flat_map(|table| table.map().options.sources));
-    let found = |id| served_rows(&client.table_by_id(id)?, keys, None);
-    let mut others = client.list_tables()?;
-    others.retain(|other| {
-        sources.contains(&Source::of(&other.spec))
-            && erased.iter().all(|table| table.id() != other.table)
-            && !matches!(found(other.table), Ok(0))
-    });
-    Ok(others.iter().map(|other| other.spec.full_name()).collect())
+    })
 }
 
 /// The table `short` of each version of a bundle. That includes the open one, and those whose
@@ -391,9 +322,9 @@ fn of_nodes(client: &Client) -> Result<Vec<String>, ClientError> {
     for node in client.status()?.nodes.iter().filter(|node| node.entry.dead) {
         let name = &node.entry.name;
         lines.push(format!(
-            "node '{name}' is dead, and its disk may hold the rows: start it; if it is gone for \
-             good, check in `mneme status` which shards have no other copy, before you remove it \
-             and wipe its disk"
+            "node '{name}' is dead or paused, and its disk may hold the rows: resume its process \
+             if that still exists, or else start it; if it is gone for good, check in `mneme \
+             status` which shards have no other copy, before you remove it and wipe its disk"
         ));
     }
     for problem in client.health()?.nodes {

@@ -15,8 +15,8 @@ pub struct Erased {
     /// What in the cluster may still hold the rows, each with its remedy. Unless this is empty,
     /// apply those and repeat the erasure.
     pub remaining: Vec<String>,
-    /// The other tables that were published from these, and that the client may read. They may
-    /// have the rows too.
+    /// The other tables that were published from these, and that the client may read. A table of a
+    /// bundle is listed only if it may have the rows. Each that may is in `remaining` too.
     pub copies: Vec<String>,
     /// The repositories that the client may see. Their snapshots, and the files that bulk jobs have
     /// staged there, keep rows until they are deleted.
@@ -39,11 +39,13 @@ pub struct ErasedTable {
     pub replaced_version: Option<u64>,
     /// The version that has taken its place.
     pub new_version: Option<u64>,
-    /// The previous version, if it held a row. The table has lost its rollback then.
+    /// The previous version, if it held a row and a copy without the rows has taken its place.
+    pub replaced_previous: Option<u64>,
+    /// The previous version, if it was deleted on request. The table has lost its rollback then.
     pub released_previous: Option<u64>,
     /// The staged versions that held a row.
     pub released_staged: Vec<u64>,
-    /// The versions that were still being loaded.
+    /// The versions that were still being loaded, or that a killed erasure had left.
     pub ended_loads: Vec<u64>,
     /// Whether the mutable rows that its first version replaced were deleted.
     pub released_mutable: bool,
@@ -52,6 +54,7 @@ pub struct ErasedTable {
 impl ErasedTable {
     pub(super) fn had_rows(&self) -> bool {
         self.rows > 0
+            || self.replaced_previous.is_some()
             || self.released_previous.is_some()
             || self.released_mutable
             || !self.released_staged.is_empty()
@@ -75,6 +78,10 @@ impl ErasedTable {
         if let Some(old) = self.replaced_version {
             let by = String::from_iter(self.new_version.map(|new| format!(" by {new}")));
             parts.push(format!("{} version {old}{by}", did("replaced", "replace")));
+        }
+        if let Some(previous) = self.replaced_previous {
+            let replaced = did("replaced", "replace");
+            parts.push(format!("{replaced} the previous version {previous}"));
         }
         if let Some(previous) = self.released_previous {
             parts.push(format!(

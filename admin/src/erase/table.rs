@@ -1,35 +1,40 @@
 //! Erases rows from one table and its versions.
 //!
-//! A round plans first, then replaces the published version, and deletes the others last. It
-//! deletes them earlier only to make room, and only if the new version is then known to fit.
+//! A round plans first, then replaces the published and the previous version, and deletes the
+//! others last. It deletes them earlier only to make room, and only if the new version is then
+//! known to fit.
 
 use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, PushMode, Refusal, Status, Values};
 use mneme_files::RowKeys;
+use mneme_proto::control::SealedVersion;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::publish::{EraseStep, FoundRows};
 use mneme_proto::schema::TableKind;
+use mneme_proto::version::CLUSTER_VERSION_SIXTH;
 
 use super::{Erase, ErasedTable, name_of};
 use crate::bulk::{self, Batch, ConvertedRows, Keys, RowSink, RowSource};
 use crate::limits::{ERASURE_PUSH_DEADLINE, ERASURE_ROUNDS_MAX};
 use crate::progress::{OnProgress, report};
 use crate::version::{Began, Changes, MergedRows, NewVersion, Target, VersionOptions};
-use crate::{AdminError, Progress, capacity, holders_text, keyed};
+use crate::{AdminError, Progress, Refused, capacity, holders_text, keyed};
 
 /// The version under which nodes search the mutable rows that the first version replaced.
 const KEPT_MUTABLE: TableGeneration = TableGeneration(0);
 
-/// The versions and loads, other than the published version, that a round will delete.
+/// The versions and loads, other than the published version, that a round will remove.
 #[derive(Default)]
 struct Releases {
-    /// The running loads, whose rows are not known.
+    /// The running loads, whose rows are not known, and those of other erasures.
     loads: Vec<TableGeneration>,
     staged: Vec<TableGeneration>,
     previous: Option<TableGeneration>,
+    /// The previous version and the keys that it holds, if it is rewritten and not deleted.
+    rewritten: Option<(TableGeneration, Vec<u64>)>,
     mutable: bool,
 }
 
@@ -137,12 +142,21 @@ impl<'a> TableErasure<'a> {
         }
         if self.map()?.generation != base && !self.erase.dry_run {
             return Ok(false);
-        } else if !found.is_empty() {
+        }
+        if let Some((previous, keys)) = &releases.rewritten {
+            let rows = self.merge(*previous, keys, true, progress)?;
+            let staged = self.staged_of(&releases)?;
+            self.check_room(&rows, &staged)?;
+        }
+        if !found.is_empty() {
             self.replace_published(base, &found, &mut releases, left, progress)?;
         } else if !is_sealed && before.state != TableState::Loading {
             self.delete(progress)?;
         }
         self.release_versions(&mut releases, left)?;
+        if let Some((previous, keys)) = &releases.rewritten {
+            self.replace_previous(*previous, keys, progress)?;
+        }
         if releases.mutable {
             self.step(EraseStep::ReleaseMutable)?;
             self.done.released_mutable = true;
@@ -209,6 +223,10 @@ impl<'a> TableErasure<'a> {
         let mut releases = Releases::default();
         let staged = self.table.versions()?.staged;
         for &load in &map.loads {
+            if map.options.erasure_loads.contains(&load) {
+                releases.loads.push(load);
+                continue;
+            }
             // The catalogue does not list a staged version while one of its nodes restarts.
             let found = self.find(load)?;
             if !found.has_files && staged.iter().all(|own| own.generation != load) {
@@ -229,10 +247,22 @@ impl<'a> TableErasure<'a> {
                 ));
             }
         }
-        if map.previous.0 != 0
-            && self.holds(map.previous, &self.find(map.previous)?, "--previous", left)
-        {
+        if map.previous.0 == 0 {
+            return Ok(releases);
+        }
+        let found = self.find(map.previous)?;
+        if !self.holds(map.previous, &found, "--previous", left) {
+            return Ok(releases);
+        } else if self.erase.release_previous {
             releases.previous = Some(map.previous);
+        } else if !self.client.has_cluster_version(CLUSTER_VERSION_SIXTH)? {
+            let remedy = "its previous version has the rows, and rewriting that needs cluster \
+                          version 6: run `mneme cluster finalize`, or give up the rollback with \
+                          --release-previous";
+            let state = "kept with a rollback";
+            return Err(Refusal::table_state(&self.done.table, state, remedy).into());
+        } else {
+            releases.rewritten = Some((map.previous, found.keys));
         }
         Ok(releases)
     }
@@ -251,7 +281,8 @@ impl<'a> TableErasure<'a> {
             let why = "its nodes have not read all of its published version: see `mneme status`";
             return Err(Refusal::unavailable(why).into());
         }
-        if !found.keys.is_empty() || releases.has_versions() || releases.mutable {
+        let changes_others = releases.has_versions() || releases.rewritten.is_some();
+        if !found.keys.is_empty() || changes_others || releases.mutable {
             capacity::scrub_if_on_disk(self.client, self.table)?;
             if capacity::has_bad_blocks(self.client, self.table)? {
                 let name = &self.done.table;
@@ -325,15 +356,14 @@ impl<'a> TableErasure<'a> {
         Ok(())
     }
 
-    /// Replaces the published version by a merge without the rows of the `found` keys.
-    fn replace_published(
-        &mut self,
+    /// Plans a copy of the version `base` without the rows of the `found` keys. Changes nothing.
+    fn merge(
+        &self,
         base: TableGeneration,
         found: &[u64],
-        releases: &mut Releases,
-        left: &mut Vec<String>,
+        is_previous: bool,
         progress: OnProgress<'_>,
-    ) -> Result<(), AdminError> {
+    ) -> Result<MergedRows<'a>, AdminError> {
         let all = &self.keys.numbers;
         let is_found = |at: &usize| found.binary_search(&all[*at]).is_ok();
         let keys = self.keys.select((0..all.len()).filter(is_found));
@@ -350,21 +380,78 @@ impl<'a> TableErasure<'a> {
             dense_rows: None,
             deadline: self.options.deadline(),
         };
+        MergedRows::plan_from(self.client, self.table, changes, is_previous, progress)
+    }
+
+    fn staged_of(&self, releases: &Releases) -> Result<Vec<SealedVersion>, AdminError> {
+        let mut staged = self.table.versions()?.staged;
+        staged.retain(|own| releases.staged.contains(&own.generation));
+        Ok(staged)
+    }
+
+    /// Checks that `rows` fit beside the table's versions, once the `staged` ones are deleted.
+    fn check_room(
+        &self,
+        rows: &MergedRows<'_>,
+        staged: &[SealedVersion],
+    ) -> Result<(), AdminError> {
+        let check = |without_previous| {
+            let Self { client, table, .. } = *self;
+            capacity::check_version_room(client, table, &rows.incoming, without_previous, staged)
+        };
+        let error = match check(false) {
+            Err(error) if is_lack_of_room(&error) && self.map()?.previous.0 != 0 => error,
+            checked => return checked,
+        };
+        check(true)?;
+        let refusal = error
+            .refusal()
+            .expect("a lack of room is a refusal")
+            .clone();
+        let lack = match refusal {
+            Refusal::OverQuota { .. } => "its tenant's quota has",
+            _ => "its nodes have",
+        };
+        let line = format!(
+            "{lack} no room for a copy without the rows, beside the published and the previous \
+             version: make room, or give up the rollback with --release-previous"
+        );
+        Err(Refused::new(line, refusal).into())
+    }
+
+    /// Replaces the published version by a copy without the rows of the `found` keys.
+    fn replace_published(
+        &mut self,
+        base: TableGeneration,
+        found: &[u64],
+        releases: &mut Releases,
+        left: &mut Vec<String>,
+        progress: OnProgress<'_>,
+    ) -> Result<(), AdminError> {
+        let mut rows = self.merge(base, found, false, progress)?;
         let Self { client, table, .. } = *self;
-        let mut rows = MergedRows::plan(client, table, changes, progress)?;
         let merged = capacity::check_version_room(client, table, &rows.incoming, false, &[])
             .and_then(|()| self.publish(base, &mut rows, progress));
         self.done.new_version = match merged {
-            Err(error) if is_lack_of_room(&error) && releases.has_versions() => {
-                let mut staged = self.table.versions()?.staged;
-                staged.retain(|own| releases.staged.contains(&own.generation));
-                let previous = releases.previous.is_some();
-                capacity::check_version_room(client, table, &rows.incoming, previous, &staged)?;
+            Err(error) if is_lack_of_room(&error) => {
+                let staged = self.staged_of(releases)?;
+                let previous = Some(self.map()?.previous).filter(|own| own.0 != 0);
+                if self.erase.release_previous && previous.is_some() {
+                    capacity::check_version_room(client, table, &rows.incoming, true, &staged)?;
+                    if staged.is_empty() || self.check_room(&rows, &staged).is_err() {
+                        releases.previous = previous;
+                    }
+                } else {
+                    self.check_room(&rows, &staged)?;
+                }
+                if !releases.has_versions() {
+                    return Err(error);
+                }
                 report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
                 self.release_versions(releases, left)?;
                 self.warnings.push(format!(
-                    "table '{}' has no room for one more version, so its other versions with \
-                     these rows are deleted before the published one is replaced",
+                    "table '{}' has no room for one more version, so others are deleted before \
+                     the published one is replaced",
                     self.done.table
                 ));
                 self.publish(base, &mut rows, progress)?
@@ -374,6 +461,38 @@ impl<'a> TableErasure<'a> {
         self.done.replaced_version = Some(base.0);
         self.done.rows += found.len() as u64;
         Ok(())
+    }
+
+    /// Replaces the previous version by a copy without the rows of the `found` keys.
+    fn replace_previous(
+        &mut self,
+        previous: TableGeneration,
+        found: &[u64],
+        progress: OnProgress<'_>,
+    ) -> Result<(), AdminError> {
+        if !self.erase.dry_run {
+            let mut rows = self.merge(previous, found, true, progress)?;
+            // The readers of the version that was just replaced may still hold its memory.
+            capacity::retry_if_emptied(self.done.has_changed(), || {
+                report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
+                self.check_room(&rows, &[])
+            })?;
+            let version = self.successor_of(previous);
+            version
+                .load(&mut rows, false, progress)?
+                .replace_previous()?;
+        }
+        self.done.replaced_previous = Some(previous.0);
+        Ok(())
+    }
+
+    fn successor_of(&self, version: TableGeneration) -> NewVersion<'_> {
+        let began = Began {
+            version,
+            ..Began::default()
+        };
+        let target = Target::Existing(self.table.clone(), began);
+        NewVersion::new(self.client, &self.done.table, target, &self.options)
     }
 
     /// Publishes `rows` in place of the version `base`. Returns the new version, or `None` in a dry
@@ -387,13 +506,8 @@ impl<'a> TableErasure<'a> {
         if self.erase.dry_run {
             return Ok(None);
         }
-        let began = Began {
-            version: base,
-            ..Began::default()
-        };
-        let target = Target::Existing(self.table.clone(), began);
-        let version = NewVersion::new(self.client, &self.done.table, target, &self.options);
-        Ok(Some(version.publish(rows, progress)?.generation))
+        let published = self.successor_of(base).publish(rows, progress)?;
+        Ok(Some(published.generation))
     }
 
     /// Names the views of versions that are gone, or in a dry run would be.
@@ -403,7 +517,12 @@ impl<'a> TableErasure<'a> {
             return Ok(None);
         }
         let mut holders = self.client.view_holders(Some(map.table), None, false)?;
-        let given_up = [self.done.replaced_version, self.done.released_previous];
+        let done = &self.done;
+        let given_up = [
+            done.replaced_version,
+            done.replaced_previous,
+            done.released_previous,
+        ];
         holders.retain(|view| {
             ![map.generation, map.previous].contains(&view.generation)
                 || given_up.contains(&Some(view.generation.0))

@@ -43,7 +43,7 @@ impl Load {
         };
         Ok(Self {
             loader: match spec.kind {
-                _ if options.is_erasure => table.load_to_erase(rows, deadline)?,
+                _ if options.is_erasure => table.load_to_erase(rows, incoming.rows, deadline)?,
                 TableKind::Dense { .. } => table.load_dense(incoming.rows, deadline)?,
                 TableKind::Hashed => table.load(rows, deadline)?,
             },

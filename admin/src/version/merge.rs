@@ -83,7 +83,9 @@ pub(crate) fn no_base_warning(name: &str) -> String {
 struct Base<'a> {
     client: &'a Client,
     table: &'a Table,
+    /// Its map shows the base as the published version.
     version: ReadVersion<'a>,
+    is_previous: bool,
     /// The rows of each shard that the new version takes over.
     rows: Vec<u64>,
     /// The slots of one step, if the nodes copy the rows.
@@ -93,14 +95,51 @@ struct Base<'a> {
     deadline: Duration,
 }
 
+/// Changes a map so that it describes the previous version. No pull reads that version, so each
+/// live copy must have it.
+fn show_previous(table: &Table, map: &mut TableMap) -> Result<(), AdminError> {
+    let lacking = |map: &TableMap| {
+        let remedy = "wait until its nodes have read their files, or delete that version with \
+                      --release-previous";
+        let state = "without its previous version on some copies";
+        Refusal::table_state(map.spec.full_name(), state, remedy)
+    };
+    let previous = table.versions()?.previous.ok_or_else(|| lacking(map))?;
+    map.generation = previous.generation;
+    if let TableKind::Dense { rows } = &mut map.spec.kind {
+        *rows = previous.rows();
+    }
+    let held = previous.replicas.into_iter();
+    let mut held: HashMap<_, _> = held
+        .map(|own| ((own.shard, own.node), own.region))
+        .collect();
+    let mut is_whole = true;
+    for (shard, set) in (0..).map(ShardIndex).zip(&mut map.shards) {
+        for copy in &mut set.replicas {
+            let node = &map.nodes[copy.node as usize];
+            copy.region = held.remove(&(shard, node.node));
+            is_whole &= node.dead || copy.region.is_some();
+        }
+    }
+    if is_whole {
+        Ok(())
+    } else {
+        Err(lacking(map).into())
+    }
+}
+
 impl<'a> Base<'a> {
     fn open(
         client: &'a Client,
         table: &'a Table,
         changes: &Changes<'_>,
+        is_previous: bool,
     ) -> Result<Self, AdminError> {
         table.serving_nodes()?;
-        let version = ReadVersion::of(table);
+        let mut version = ReadVersion::of(table);
+        if is_previous {
+            show_previous(table, &mut version.map)?;
+        }
         let map = &version.map;
         check_published(&map.spec, map.generation, changes.base)?;
         let shrunk = map.spec.dense_layout().zip(changes.dense_rows);
@@ -133,6 +172,7 @@ impl<'a> Base<'a> {
             client,
             table,
             version,
+            is_previous,
             rows,
         })
     }
@@ -205,7 +245,8 @@ impl<'a> Base<'a> {
 
     /// How many of the base's `non_finite_rows` are those of the keys at these positions.
     fn non_finite_among(&self, keys: &Keys<'_>, positions: &[usize]) -> Result<u64, ClientError> {
-        if self.non_finite_rows == 0 || positions.is_empty() {
+        // No pull reads the previous version, so its count may stay too high.
+        if self.non_finite_rows == 0 || positions.is_empty() || self.is_previous {
             return Ok(0);
         }
         let stride = self.spec().row_bytes() as usize;
@@ -236,7 +277,9 @@ impl<'a> Base<'a> {
     fn ask_for_slots(&self, keys: &[u64]) -> Result<Result<Vec<u64>, String>, ClientError> {
         let base = &self.version.map;
         let (now, nodes) = self.table.serving_nodes()?;
-        check_published(&now.spec, now.generation, base.generation)?;
+        if !self.is_previous {
+            check_published(&now.spec, now.generation, base.generation)?;
+        }
         let mut node_of = vec![0; self.rows.len()];
         for (at, node) in nodes.iter().enumerate() {
             node.shards()
@@ -310,10 +353,21 @@ impl<'a> MergedRows<'a> {
     pub(crate) fn plan(
         client: &'a Client,
         table: &'a Table,
-        mut changes: Changes<'_>,
+        changes: Changes<'_>,
         progress: OnProgress<'_>,
     ) -> Result<Self, AdminError> {
-        let base = Base::open(client, table, &changes)?;
+        Self::plan_from(client, table, changes, false, progress)
+    }
+
+    /// As [`MergedRows::plan`]. The base may be the previous version, which only erasures change.
+    pub(crate) fn plan_from(
+        client: &'a Client,
+        table: &'a Table,
+        mut changes: Changes<'_>,
+        is_previous: bool,
+        progress: OnProgress<'_>,
+    ) -> Result<Self, AdminError> {
+        let base = Base::open(client, table, &changes, is_previous)?;
         let spec = base.spec();
         let sorter = || Sorter::new(Order::Keys, Spool::new(spec.key_type));
         let (mut edits, mut added) = (sorter(), sorter());
@@ -500,7 +554,8 @@ impl VersionRows for MergedRows<'_> {
     }
 
     fn merged(&self) -> Option<Merged> {
-        Some(self.merged)
+        // The loader requires the base of a merge to be the published version.
+        Some(self.merged).filter(|_| !self.base.is_previous)
     }
 
     fn incoming(

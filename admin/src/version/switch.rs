@@ -42,6 +42,15 @@ impl Loaded<'_> {
         self.switch.to
     }
 
+    /// Puts the version of an erasure in the place of the previous one, `switch.from`.
+    pub(crate) fn replace_previous(mut self) -> Result<TableGeneration, ClientError> {
+        let step = EraseStep::ReplacePrevious(self.switch.clone());
+        let replaced = self.table.erase_step(step, Some(self.deadline));
+        // Unless the catalogue has refused, the version may be in its place.
+        self.is_held = matches!(replaced, Err(ClientError::Refused(_)));
+        replaced.map(|()| self.switch.to)
+    }
+
     /// Returns whether the table has got another version, which this one will then replace.
     fn follow_table(&mut self) -> Result<bool, AdminError> {
         let now = self.client.table_by_id(self.switch.table)?.map();

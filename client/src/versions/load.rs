@@ -114,13 +114,16 @@ impl Table {
     }
 
     /// Like [`Table::load`], for the version of an erasure, which the table's protection allows.
+    /// A dense one has `dense_rows` rows.
     #[doc(hidden)]
     pub async fn load_to_erase(
         &self,
         rows: LoadRows<'_>,
+        dense_rows: u64,
         deadline: Option<Duration>,
     ) -> Result<Loader, ClientError> {
-        let dense = self.cached().router().dense().copied();
+        let dense = self.spec().dense_layout();
+        let dense = dense.map(|layout| layout.with_rows(dense_rows));
         self.begin_load(rows, dense, true, deadline).await
     }
 

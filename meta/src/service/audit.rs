@@ -64,7 +64,8 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
                 format!("started to erase rows of {} (keys: {keys})", named(table))
             }
             (_, EraseStep::BeginLoad | EraseStep::End(())) => return None,
-            (table, EraseStep::Replace(Switch { from, to, .. })) => {
+            (table, EraseStep::Replace(switch) | EraseStep::ReplacePrevious(switch)) => {
+                let Switch { from, to, .. } = switch;
                 let table = named(table);
                 format!("replaced version {from} of {table} by {to} to erase rows")
             }

@@ -124,7 +124,7 @@ impl Member {
             Ask::BeginLoad { table, .. } => vec![(table.clone(), Reliance::Load)],
             Ask::Erase(erase) => match &erase.1 {
                 EraseStep::BeginLoad => vec![(erase.0.clone(), Reliance::Load)],
-                EraseStep::Replace(own) => {
+                EraseStep::Replace(own) | EraseStep::ReplacePrevious(own) => {
                     vec![(erase.0.clone(), Reliance::Version(own.to, &own.replicas))]
                 }
                 _ => return Ok(()),

@@ -126,6 +126,7 @@ impl Member {
         options.filled_from = None;
         (options.erased_ms, options.reset_at, options.restore_id) = (0, 0, 0);
         options.sources.clear();
+        options.erasure_loads.clear();
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
         let placed = self.leader.read(|view| {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use mneme_proto::control::TableRef;
 use mneme_proto::publish::{EraseStep, erased_name};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::version::CLUSTER_VERSION_SIXTH;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::DROPPED_ERASURES_KEPT;
@@ -13,8 +14,8 @@ use crate::state::State;
 use crate::state::command::{Move, Outcome};
 use crate::state::record::{MUTABLE, TableRecord};
 
-/// The last erasures of dropped tables, by their [`erased_name`], so that a restore can warn. A new
-/// table of such a name inherits the erasure's time, and so does every later version of a bundle.
+/// The last erasures of dropped tables, by their [`erased_name`], so that a restore can refuse. A
+/// new table of such a name inherits the erasure's time, and so does every later version of a bundle.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct DroppedErasures(BTreeMap<String, u64>);
 
@@ -67,7 +68,16 @@ impl State {
             _ if record.generation == MUTABLE => {
                 return Err(record.wrong_state("it has no version any more: erase again"));
             }
-            EraseStep::BeginLoad => return Ok(self.open_load(id, stand_ins)),
+            EraseStep::BeginLoad => {
+                let begun = self.open_load(id, stand_ins);
+                if self.upkeep.version >= CLUSTER_VERSION_SIXTH {
+                    self.reshape(id, |record| {
+                        record.options.erasure_loads.insert(record.allocated);
+                    });
+                }
+                return Ok(begun);
+            }
+            EraseStep::ReplacePrevious(switch) => self.replace_previous(id, switch)?,
             EraseStep::Replace(switch) => self.replace_published(id, switch)?,
             EraseStep::ReleasePrevious(previous) if previous == record.previous => {
                 self.advance();

@@ -92,19 +92,54 @@ impl State {
         if let Some(checked) = self.check_publish(id, switch.to, switch.replicas, true)? {
             self.advance();
             self.reshape(id, |record| {
-                let notes = &mut record.options.version_notes;
-                let published_ms = notes.get(&switch.from).and_then(|note| note.published_ms);
-                notes.entry(switch.to).or_default().published_ms = published_ms;
-                // A staged version that may replace the old one may replace its successor.
-                for base in notes.values_mut().filter_map(|note| note.base.as_mut()) {
-                    if *base == switch.from {
-                        *base = switch.to;
-                    }
-                }
+                record.pass_notes(switch.from, switch.to);
                 record.spec = checked.spec;
                 record.flip(switch.to, record.previous, checked.named);
             });
         }
+        Ok(())
+    }
+
+    /// Puts a load in the place of the previous version, whose age it takes over.
+    pub(super) fn replace_previous(&mut self, id: TableId, switch: Switch) -> Result<(), Refusal> {
+        let record = self.table(&TableRef::Id(id))?;
+        let what = || {
+            format!(
+                "the previous version of table '{}'",
+                record.spec.full_name()
+            )
+        };
+        if record.previous == switch.to && switch.to != MUTABLE {
+            return Ok(());
+        } else if record.previous != switch.from || switch.from == MUTABLE {
+            let why = format!("it is no longer version {}", switch.from);
+            return Err(Refusal::conflict(what(), why));
+        } else if !record.loads.contains(&switch.to) {
+            return Err(record.given_up(switch.to));
+        }
+        let Some(checked) = self.check_publish(id, switch.to, switch.replicas, true)? else {
+            return Ok(());
+        };
+        let is_served = |&(shard, node): &(ShardIndex, NodeId)| {
+            let copy = record.replica_set(shard).and_then(|set| set.replica(node));
+            copy.is_some_and(|copy| !copy.stand_in && !copy.gone)
+        };
+        if !checked.named.keys().all(is_served) {
+            return Err(Refusal::conflict(what(), "the table has lost a copy"));
+        }
+        self.advance();
+        self.reshape(id, |record| {
+            record.pass_notes(switch.from, switch.to);
+            record.forget_previous();
+            record.forget_load(switch.to);
+            record.previous = switch.to;
+            for ((shard, node), sealed) in checked.named {
+                let copy = record.shards[shard.0 as usize].replica_mut(node);
+                let copy = copy.expect("check_named found every named replica");
+                let contents = Contents::reported(sealed.region.digest, sealed.region);
+                copy.contents.insert(switch.to, contents);
+            }
+        });
         Ok(())
     }
 
@@ -133,6 +168,12 @@ impl State {
         }
         if !is_erasure {
             record.check_replaceable()?;
+            if record.options.erasure_loads.contains(&generation) {
+                return Err(record.wrong_state(&format!(
+                    "its staged version {generation} belongs to an erasure: wait for that, or run \
+                     it again if it was killed"
+                )));
+            }
         }
         let note = record.options.version_notes.get(&generation);
         if let Some(base) = note.and_then(|note| note.base) {
@@ -285,8 +326,22 @@ impl TableRecord {
         Refusal::conflict(what, "its load was given up; load it again")
     }
 
+    /// Makes the version `to` of an erasure count as the version `from` that it replaces.
+    fn pass_notes(&mut self, from: TableGeneration, to: TableGeneration) {
+        let notes = &mut self.options.version_notes;
+        let published_ms = notes.get(&from).and_then(|note| note.published_ms);
+        notes.entry(to).or_default().published_ms = published_ms;
+        // A staged version that may replace the old one may replace its successor.
+        for base in notes.values_mut().filter_map(|note| note.base.as_mut()) {
+            if *base == from {
+                *base = to;
+            }
+        }
+    }
+
     /// Keeps only the notes that say something about a version that the table has.
     pub(super) fn forget_notes_of_ended_versions(&mut self) {
+        (self.options.erasure_loads).retain(|load| self.loads.contains(load));
         self.options.version_notes.retain(|version, note| {
             let is_loaded = self.loads.contains(version);
             note.base = note.base.filter(|_| is_loaded);

@@ -10,6 +10,7 @@ use crate::cache::CacheRequest;
 use crate::control::{CatalogueRequest, NodeRequest};
 use crate::frame::FrameKind;
 use crate::maintenance::Maintenance;
+use crate::publish::EraseStep;
 use crate::rdma::RdmaRequest;
 use crate::refusal::Refusal;
 use crate::snapshot::{PlaceRequest, SnapshotRequest};
@@ -76,6 +77,7 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
             | TenantRequest::CheckMemory { .. } => 7,
         },
         Ask::Following(call) => of_control(Server::Catalogue, &call.request),
+        Ask::Erase(erase) if matches!(erase.1, EraseStep::ReplacePrevious(_)) => 8,
         Ask::Hello
         | Ask::Register(_)
         | Ask::Heartbeat { .. }

@@ -118,6 +118,8 @@ pub enum EraseStep {
     ReleaseMutable,
     /// Records the erasure once more when the rows are gone, for the jobs that began during it.
     End(#[serde(serialize_with = "crate::since::needs::<8, _, _>")] ()),
+    /// Puts a load in the place of the previous version, which `from` names and which is deleted.
+    ReplacePrevious(#[serde(serialize_with = "crate::since::needs::<9, _, _>")] Switch),
 }
 
 /// What a node has found in the shards of a version.

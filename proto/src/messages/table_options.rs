@@ -126,6 +126,11 @@ pub struct TableOptions {
     #[rkyv(with = crate::tags::TableSources)]
     #[serde(default, with = "crate::tags::TableSources")]
     pub sources: Vec<Source>,
+    /// The loads that erasures have begun, which nothing else may publish. Only the catalogue sets
+    /// them.
+    #[rkyv(with = crate::tags::ErasureLoads)]
+    #[serde(default, with = "crate::tags::ErasureLoads")]
+    pub erasure_loads: BTreeSet<TableGeneration>,
     /// The most nodes that each copy of a new table with a given number of shards is spread over,
     /// or 0. It is a hint, and is not stored.
     #[rkyv(with = crate::tags::NodesMax)]

@@ -751,27 +751,31 @@ class Client(Bundles, Caches):
         hash_ids: bool = False,
         dry_run: bool = False,
         release_mutable: bool = False,
+        release_previous: bool = False,
+        only_named: bool = False,
         deadline: float | None = None,
     ) -> dict[str, Any]:
         """Erases rows from tables and all their versions. Returns what `table erase --json` prints.
 
         Name each table before those that are published from it. "BUNDLE:TABLE" stands for that
-        table in all versions of a bundle. A previous version that has one of the rows is deleted,
-        so a table may lose its rollback. The mutable rows that a sealed version replaced are
+        table in all versions of a bundle. A previous version is rewritten like the published one,
+        or deleted with `release_previous`. The mutable rows that a sealed version replaced are
         deleted only with `release_mutable`. It needs the grant admin, and passes the protection.
         With `hash_ids`, the keys are string ids, and the tables have their rows under their
         `string_keys`, as the hashed tables of `mneme.torch.attach` do.
 
         Raises `TableStateError` while anything in the cluster may still hold the rows. Do what it
-        says, and call it again. A dry run lists that under `remaining` instead.
+        says, and call it again. A dry run lists that under `remaining` instead. With `only_named`,
+        rows in tables that are not named, or under the other form of an id, only cause a warning.
         """
         if keys is None:
             raise TypeError("keys: give an array or a list of keys")
         self._pushes.wait()  # the name of a bundle stands for many tables
         given = [tables] if isinstance(tables, (str, Table)) else tables
         names = [own._checked_name() if isinstance(own, Table) else own for own in given]
-        wanted = keys_to_delete(keys, "keys"), hash_ids
-        text = _mneme.erase(self._link, names, wanted, dry_run, release_mutable, deadline)
+        flags = {"hash_ids": hash_ids, "dry_run": dry_run, "release_mutable": release_mutable}
+        flags |= {"release_previous": release_previous, "only_named": only_named}
+        text = _mneme.erase(self._link, names, keys_to_delete(keys, "keys"), flags, deadline)
         report = json.loads(text)
         notices.of_each(report["warnings"])
         if report["remaining"] and not dry_run:

@@ -538,10 +538,13 @@ class Table(_mneme.Table):
         hash_ids: bool = False,
         dry_run: bool = False,
         release_mutable: bool = False,
+        release_previous: bool = False,
+        only_named: bool = False,
         deadline: float | None = None,
     ) -> dict[str, Any]:
         """Erases rows from this table and all its versions: see `Client.erase`."""
         flags = {"hash_ids": hash_ids, "dry_run": dry_run, "release_mutable": release_mutable}
+        flags |= {"release_previous": release_previous, "only_named": only_named}
         return self._client.erase(self, keys, deadline=deadline, **flags)
 
     def recover(

@@ -25,9 +25,10 @@ _DTYPES = {
 
 #: Options without a value, which are `True` in Python.
 _FLAGS = frozenset(
-    "adopt all create delta force grants hash-ids merge mutable no-keys no-publish "  # noqa: SIM905
-    "padded partial previous raw raw-index refuse-erased release-mutable replace replace-open "
-    "replace-previous rows-only seal signed-keys skip-bad-rows staged state yes".split()
+    "adopt all allow-erased create delta force grants hash-ids merge mutable "  # noqa: SIM905
+    "no-keys no-publish only-named padded partial previous raw raw-index release-mutable "
+    "release-previous replace replace-open replace-previous rows-only seal signed-keys "
+    "skip-bad-rows staged state yes".split()
 )
 
 #: Advice that names a command with options, or an option, and what it is called in Python.
