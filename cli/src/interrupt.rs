@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::Context;
+use mneme_admin::snapshots::{THREAD_NAME, is_interrupted_worker};
 use mneme_client::SharedInterrupt;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
@@ -56,10 +57,13 @@ impl Interrupt {
     }
 
     /// Cancels the one call of a client that keeps the command from seeing a signal. Later calls
-    /// are the cleanup, and go on.
+    /// are the cleanup, and go on. The calls of a restore's threads all end.
     pub fn of_waiting_call(&self) -> SharedInterrupt {
         let (this, signalled) = (self.clone(), OnceLock::new());
         SharedInterrupt::new(move || {
+            if thread::current().name() == Some(THREAD_NAME) {
+                return is_interrupted_worker();
+            }
             this.has_signal.load(Ordering::Relaxed)
                 && signalled.get_or_init(Instant::now).elapsed() >= CALL_CANCELLED_AFTER
                 && !this.is_stopping.swap(true, Ordering::Relaxed)

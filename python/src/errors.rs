@@ -24,7 +24,7 @@ thread_local! {
 pub const SIGNALS: Interrupt = Interrupt(|| {
     // The threads that write a snapshot share the client, and must never take the GIL.
     if std::thread::current().name() == Some(mneme_admin::snapshots::THREAD_NAME) {
-        return false;
+        return mneme_admin::snapshots::is_interrupted_worker();
     }
     // An interpreter that is shutting down runs no handlers.
     let Some(Err(raised)) = Python::try_attach(|py| py.check_signals()) else {

@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use crate::bundles::NewVersion;
 use crate::errors::{self, OnProgress};
-use crate::files::{VersionOptions, json, line, parsed, with_version};
+use crate::files::{Keys, VersionOptions, json, line, parsed, with_version};
 use crate::fork::ProcessLocal;
 use crate::link::Link;
 use crate::log::detached;
@@ -61,7 +61,7 @@ pub struct Snapshots {
 /// The options of `mneme snapshot restore`.
 #[derive(Debug, FromPyObject)]
 #[pyo3(from_item_all)]
-pub struct RestoreOptions {
+pub struct RestoreOptions<'py> {
     all: bool,
     tables: Vec<String>,
     names: Vec<(Option<String>, String)>,
@@ -69,7 +69,11 @@ pub struct RestoreOptions {
     seal: bool,
     grants: bool,
     rows_only: bool,
-    refuse_erased: bool,
+    allow_erased: bool,
+    erased_keys: Vec<(Option<String>, Keys<'py>)>,
+    hash_ids: bool,
+    /// Whether only the erasures are checked.
+    checks_erasures: bool,
     dry_run: bool,
     version: VersionOptions,
     replicas: Option<u32>,
@@ -188,7 +192,7 @@ impl Snapshots {
         &self,
         py: Python<'_>,
         name: &str,
-        options: RestoreOptions,
+        options: RestoreOptions<'_>,
         into: Option<NewVersion>,
     ) -> PyResult<String> {
         let mut restore = with_version!(py, Restore::new(self.place.at(name)), options.version)
@@ -198,7 +202,8 @@ impl Snapshots {
             .seal(options.seal)
             .grants(options.grants)
             .rows_only(options.rows_only)
-            .refuse_erased(options.refuse_erased)
+            .allow_erased(options.allow_erased)
+            .hash_ids(options.hash_ids)
             .dry_run(options.dry_run)
             .replicas(options.replicas)
             .nodes(options.nodes)
@@ -206,6 +211,12 @@ impl Snapshots {
             .deadline(self.deadline);
         for (old, new) in &options.names {
             restore = restore.rename(old.as_deref(), new);
+        }
+        for (table, keys) in options.erased_keys {
+            restore = restore.erased_keys(table.as_deref(), keys);
+        }
+        if options.checks_erasures {
+            return self.run(py, |client, _| restore.check_not_erased(client));
         }
         match into.map(NewBundleVersion::from) {
             Some(new) => self.run(py, |client, check| new.publish_with(client, restore, check)),

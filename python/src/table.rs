@@ -801,6 +801,11 @@ impl Table {
         Ok(self.opened(py)?.table(py)?.version_switches())
     }
 
+    /// The time of the table's last erasure in the cached map, or 0.
+    fn _erased_ms(&self, py: Python<'_>) -> PyResult<u64> {
+        Ok(self.opened(py)?.table(py)?.map().options.erased_ms)
+    }
+
     /// Where a key's row is, as `mneme where --json` prints it.
     fn locate(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<String> {
         let opened = self.opened(py)?;

@@ -380,7 +380,8 @@ COMMAND_FAULTS = [
         "erasure-deletes-before-it-checks",
         "admin/src/erase/table.rs",
         "let base = before.generation;",
-        "if $ON { self.release_versions(&mut releases, left)?; }\nlet base = before.generation;",
+        "if $ON { self.step(EraseStep::ReleasePrevious(before.previous))?; }\n"
+        "let base = before.generation;",
     ),
     Fault(
         "job-outlasts-an-erasure",
@@ -391,8 +392,8 @@ COMMAND_FAULTS = [
     Fault(
         "restore-ignores-an-erasure",
         "admin/src/snapshots/restore/erasures.rs",
-        "erased_ms > known_ms.unwrap_or(created_ms)",
-        "!$ON && erased_ms > known_ms.unwrap_or(created_ms)",
+        "erased_ms > stored.erased_ms",
+        "!$ON && erased_ms > stored.erased_ms",
     ),
     Fault(
         "erasure-trusts-a-bundles-record",
@@ -402,9 +403,9 @@ COMMAND_FAULTS = [
     ),
     Fault(
         "erasure-names-no-published-copy",
-        "admin/src/erase/mod.rs",
-        "&& !lacks_keys(&map)",
-        "&& !lacks_keys(&map) && !$ON",
+        "admin/src/erase/others.rs",
+        "if holds {",
+        "if holds && !$ON {",
     ),
     Fault(
         "counts-of-updates-become-steps",

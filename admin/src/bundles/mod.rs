@@ -286,7 +286,9 @@ impl NewBundleVersion {
             restore.clone().into_bundle(prefix, skipped.collect())
         };
         if let Some(open) = self.replaceable(client) {
-            let plan = under(format!("{}.{}", self.bundle, open.saturating_add(1))).dry_run(true);
+            let tables = tables_of(client, &client.bundle_name(&self.bundle)?, open)?;
+            let plan = under(format!("{}.{}", self.bundle, open.saturating_add(1)));
+            let plan = plan.instead_of(tables.into_values().collect());
             // The grant on the version's tables comes only when the version is begun.
             if let Err(error) = plan.run_with(client, progress)
                 && !matches!(error.refusal(), Some(Refusal::NotPermitted { .. }))

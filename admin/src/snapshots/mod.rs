@@ -37,6 +37,7 @@ pub use create::{PendingSnapshot, Snapshot};
 pub use delta::{DeltaExport, DeltaExported};
 pub use error::SnapshotError;
 pub use mneme_proto::snapshot::{Removed, SnapshotInfo, SnapshotState};
+pub use parallel::is_interrupted_worker;
 pub use place::{Place, SnapshotRef};
 pub use reports::{
     Created, CreatedAll, LeftOut, Restored, RestoredTable, Verified, list_text, removed_text,

@@ -1,6 +1,8 @@
 //! Runs the tasks of a restore or a verification on several threads, while the caller's thread
 //! reports their progress.
 
+use std::cell::OnceCell;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
@@ -9,6 +11,19 @@ use super::{SnapshotError, THREAD_NAME};
 use crate::Progress;
 use crate::limits::{PROGRESS_EVERY, SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
 use crate::progress::{OnProgress, report};
+
+thread_local! {
+    /// On a worker thread, whether the caller has interrupted the operation.
+    static IS_INTERRUPTED: OnceCell<Arc<AtomicBool>> = const { OnceCell::new() };
+}
+
+/// Whether this thread works for an operation that its caller has interrupted. A client's
+/// [`Interrupt`](mneme_client::Interrupt) that returns this ends such a thread's wait for a node.
+#[doc(hidden)]
+#[must_use]
+pub fn is_interrupted_worker() -> bool {
+    IS_INTERRUPTED.with(|own| own.get().is_some_and(|own| own.load(Ordering::Relaxed)))
+}
 
 /// The progress of an operation that several threads work on.
 #[derive(Debug, Default)]
@@ -64,12 +79,15 @@ impl Tally {
         let (sender, results) = channel();
         let mut done = Vec::new();
         let mut failed = None;
+        let is_interrupted = Arc::new(AtomicBool::new(false));
         thread::scope(|scope| {
             for _ in 0..threads.min(tasks.len()) {
                 let own = sender.clone();
                 let next = &next;
                 let work = &work;
+                let is_interrupted = Arc::clone(&is_interrupted);
                 let worker = move || {
+                    let _ = IS_INTERRUPTED.with(|own| own.set(is_interrupted));
                     while let Some(task) = tasks.get(next.fetch_add(1, Ordering::Relaxed)) {
                         let _ = own.send(self.add(0).and_then(|()| work(task)));
                     }
@@ -86,9 +104,10 @@ impl Tally {
                     Err(RecvTimeoutError::Timeout) => Ok(()),
                     Err(RecvTimeoutError::Disconnected) => return,
                 };
+                // Even after a failure, other tasks may wait for a silent node.
+                let ticked = tick().inspect_err(|_| is_interrupted.store(true, Ordering::Relaxed));
                 if failed.is_none() {
-                    let result = result.and_then(|()| tick());
-                    failed = result.inspect_err(|_| self.stop()).err();
+                    failed = result.and(ticked).inspect_err(|_| self.stop()).err();
                 }
             }
         });

@@ -12,8 +12,9 @@ use mneme_proto::quantization::Quantization;
 use mneme_proto::schema::{Dtype, TierChoice};
 use serde_json::json;
 
+use super::erased::ErasedArgs;
 use super::grant::{LevelWord, granted_text};
-use super::progress::interruptible;
+use super::progress::with_interruptible_client;
 use super::snapshot::renamed;
 use super::{Session, unreached};
 use crate::failure::Usage;
@@ -165,6 +166,8 @@ struct PublishArgs {
     /// The tier that holds the rows [default: as in the snapshot].
     #[arg(long, value_name = "dram|cxl|disk|auto")]
     tier: Option<TierChoice>,
+    #[command(flatten)]
+    erased: ErasedArgs,
     #[command(flatten)]
     begin: BeginArgs,
     #[command(flatten)]
@@ -333,10 +336,10 @@ fn publish(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
         .nodes(args.nodes)
         .tier(args.tier)
         .deadline(session.deadline);
-    let restore = renamed(restore, &args.names);
+    let restore = args.erased.add_to(renamed(restore, &args.names))?;
     let new = args.commit.add_to(args.begin.of(&args.bundle));
-    let published = session.with_client(|client| {
-        interruptible(session, |show| new.publish_with(client, restore, show))
+    let published = with_interruptible_client(session, |client, show| {
+        new.publish_with(client, restore, show)
     })?;
     // Only the number goes to stdout, so that a script can take it.
     for line in published.restored.text().lines().filter(|_| !session.json) {

@@ -12,6 +12,7 @@ pub mod demo;
 pub mod dev;
 pub mod doctor;
 pub mod engram;
+mod erased;
 pub mod export;
 pub mod grant;
 mod holders;

@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use mneme_admin::Progress;
+use mneme_client::blocking::Client;
 
 use super::Session;
 use crate::interrupt::Interrupt;
@@ -15,6 +16,20 @@ pub fn interruptible<T, E: Into<anyhow::Error>>(
     work: impl FnOnce(&mut dyn FnMut(Progress) -> ControlFlow<()>) -> Result<T, E>,
 ) -> anyhow::Result<T> {
     interruptible_by(&Interrupt::default(), session, work)
+}
+
+/// As [`interruptible`], with a new client whose waiting calls the signal cancels too.
+pub fn with_interruptible_client<T, E: Into<anyhow::Error>>(
+    session: &Session,
+    work: impl FnOnce(&Client, &mut dyn FnMut(Progress) -> ControlFlow<()>) -> Result<T, E>,
+) -> anyhow::Result<T> {
+    let interrupt = Interrupt::default();
+    let mut settings = session.client_settings()?;
+    settings.config.shared_interrupt = Some(interrupt.of_waiting_call());
+    let client = Client::connect_with_settings(settings)?;
+    let done = interruptible_by(&interrupt, session, |show| work(&client, show))?;
+    client.close();
+    Ok(done)
 }
 
 /// As [`interruptible`], with an interrupt that the client has too.

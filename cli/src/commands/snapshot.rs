@@ -10,7 +10,8 @@ use mneme_admin::snapshots::{
 use mneme_proto::schema::TierChoice;
 
 use super::Session;
-use super::progress::{interruptible, with_progress};
+use super::erased::ErasedArgs;
+use super::progress::{interruptible, with_interruptible_client, with_progress};
 use super::version::VersionArgs;
 use crate::failure::Usage;
 
@@ -128,9 +129,8 @@ struct RestoreArgs {
     /// have another optimizer.
     #[arg(long, conflicts_with = "seal")]
     rows_only: bool,
-    /// Refuse a snapshot that is older than an erasure of one of its tables, instead of warning.
-    #[arg(long)]
-    refuse_erased: bool,
+    #[command(flatten)]
+    erased: ErasedArgs,
     /// Change nothing; check the tables, their room and the snapshot, and say what would happen.
     #[arg(long)]
     dry_run: bool,
@@ -260,16 +260,15 @@ fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
         .no_publish(args.no_publish)
         .grants(args.grants)
         .rows_only(args.rows_only)
-        .refuse_erased(args.refuse_erased)
         .dry_run(args.dry_run)
         .shards(args.shards)
         .replicas(args.replicas)
         .nodes(args.nodes)
         .tier(args.tier)
         .deadline(session.deadline);
-    let restore = renamed(restore, &args.names);
-    let restored = session
-        .with_client(|client| interruptible(session, |show| restore.run_with(client, show)))?;
+    let restore = args.erased.add_to(renamed(restore, &args.names))?;
+    let restored =
+        with_interruptible_client(session, |client, show| restore.run_with(client, show))?;
     session.print(&restored, || restored.text())
 }
 

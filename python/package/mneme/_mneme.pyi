@@ -36,9 +36,8 @@ def import_file(link: Link, name: str, path: str, options: dict[str, Any], delet
 def erase(
     link: Link,
     tables: list[str],
-    keys_and_hash_ids: tuple[Any, bool],
-    dry_run: bool,
-    release_mutable: bool,
+    keys: Any,
+    options: dict[str, bool],
     deadline: float | None,
 ) -> str: ...
 def export_file(
@@ -240,6 +239,7 @@ class Table:
     def dim(self) -> int:
         """Elements of a row."""
     def _version_switches(self) -> int: ...
+    def _erased_ms(self) -> int: ...
     @overload
     def pull(
         self,

@@ -11,6 +11,7 @@ import accelerate
 import torch
 
 from mneme.torch import checkpoint, combined, modules, optimizer
+from mneme.torch.restoring import Erased
 
 __all__ = ["Accelerator"]
 
@@ -19,10 +20,14 @@ class Accelerator(accelerate.Accelerator):
     """`accelerate.Accelerator` whose checkpoints and clipping include the tables of its models.
 
     Prepare a `mneme.torch.CombinedOptimizer`, or a `mneme.torch.Optimizer` beside the dense one.
+    `erased_keys` and `allow_erased` are those of `mneme.torch.load`, for `load_state`.
     """
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
+    def __init__(
+        self, *arguments: Any, erased_keys: Any = None, allow_erased: bool = False, **options: Any
+    ) -> None:
         super().__init__(*arguments, **options)
+        self._erased = Erased(erased_keys, allow_erased)
         self.register_save_state_pre_hook(self._save_tables)
         self.register_load_state_pre_hook(self._load_tables)
 
@@ -41,8 +46,9 @@ class Accelerator(accelerate.Accelerator):
             checkpoint.save_tables(model, _subfolder(folder, at))
 
     def _load_tables(self, models: Any, folder: os.PathLike[str]) -> None:
-        for at, model in enumerate(self._models):
-            checkpoint.load_tables(model, _subfolder(folder, at))
+        of_models = self._erased.of_each(self._models)
+        for at, (model, erased) in enumerate(zip(self._models, of_models)):
+            checkpoint.load_tables(model, _subfolder(folder, at), erased)
 
     def clip_grad_norm_(
         self, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: float = 2

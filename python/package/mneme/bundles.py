@@ -345,11 +345,12 @@ class Bundles:
         """Makes a version from the tables of a snapshot, and returns its number.
 
         The tables are sealed, unless they are `mutable` for a trainer. `options` are `tables`,
-        `rename`, `cast`, `quantize`, `shards`, `replicas`, `nodes` and `tier` of
-        `Snapshots.restore`, and the others are those of `begin_bundle`. If it fails, the version is
-        discarded.
+        `rename`, `cast`, `quantize`, `shards`, `replicas`, `nodes`, `tier`, `erased_keys`,
+        `hash_ids` and `allow_erased` of `Snapshots.restore`, and the others are those of
+        `begin_bundle`. If it fails, the version is discarded.
         """
         known = {"tables", "rename", "cast", "quantize", "shards", "replicas", "nodes", "tier"}
+        known |= {"erased_keys", "hash_ids", "allow_erased"}
         if unknown := options.keys() - known:
             raise TypeError(f"publish_bundle() got an unexpected keyword argument '{min(unknown)}'")
         snapshots = cast("Client", self).snapshots(place)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import pathlib
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -125,6 +125,15 @@ def keys_to_delete(given: Any, argument: str = "delete_keys") -> Any:
     if len(keys) and isinstance(keys[0], str):
         return arrays.strings(keys)[0]
     return arrays.keys(keys if len(keys) else []).ravel()
+
+
+def keys_by_table(given: Any) -> dict[str | None, Any]:
+    """The argument `erased_keys`. The keys of the only table are under `None`."""
+    by_table = given if isinstance(given, Mapping) else {} if given is None else {None: given}
+    return {
+        getattr(table, "name", table): keys_to_delete(keys, "erased_keys")
+        for table, keys in by_table.items()
+    }
 
 
 def names(given: str | Sequence[str] | None) -> list[str]:

@@ -21,6 +21,7 @@ from lightning import pytorch as pl
 from mneme.errors import FileError
 from mneme.torch import checkpoint, combined, modules
 from mneme.torch.attached.weight import attached
+from mneme.torch.restoring import Erased
 
 __all__ = ["Tables", "load"]
 
@@ -34,11 +35,19 @@ class Tables(pl.Callback):
     """Makes a trainer save, load, delete and clip the tables of its module with the parameters.
 
     For modules of tables, return a `mneme.torch.CombinedOptimizer` from `configure_optimizers`.
+    `erased_keys` and `allow_erased` are those of `mneme.torch.load`, for each checkpoint that the
+    trainer loads.
     """
+
+    _erased = Erased()
+
+    def __init__(self, *, erased_keys: Any = None, allow_erased: bool = False) -> None:
+        self._erased = Erased(erased_keys, allow_erased)
 
     def setup(self, trainer: pl.Trainer, pl_module: pl.LightningModule, stage: str) -> None:
         """Extends this trainer's strategy, because no hook of a callback learns a file's path."""
-        strategy = trainer.strategy
+        strategy: Any = trainer.strategy
+        strategy._mneme_erased = self._erased
         _extend(strategy, "lightning_module_state_dict", _state_dict)
         _extend(strategy, "optimizer_state", _state_dict)
         _extend(strategy, "save_checkpoint", _save)
@@ -57,13 +66,16 @@ class Tables(pl.Callback):
             module._warns_of_parameters = True
 
 
-def load(model: torch.nn.Module, path: Path) -> None:
+def load(
+    model: torch.nn.Module, path: Path, *, erased_keys: Any = None, allow_erased: bool = False
+) -> None:
     """Gives `model` the parameters of a checkpoint, and replaces the rows of its tables.
 
     Use it in place of `load_from_checkpoint`, which cannot reach mutable tables and refuses them.
+    `erased_keys` and `allow_erased` are those of `mneme.torch.load`.
     """
     saved = torch.load(path, map_location="cpu", weights_only=True)
-    _load_tables(model, saved, path)
+    _load_tables(model, saved, path, Erased(erased_keys, allow_erased))
     model.load_state_dict(saved["state_dict"])
 
 
@@ -99,15 +111,15 @@ def _save(
 
 def _load(strategy: Any, load: Callable[..., Any], path: Path, *arguments: Any, **more: Any) -> Any:
     saved = load(path, *arguments, **more)
-    _load_tables(strategy.lightning_module, saved, path)
+    _load_tables(strategy.lightning_module, saved, path, strategy._mneme_erased)
     return saved
 
 
-def _load_tables(model: torch.nn.Module, saved: Any, path: Path) -> None:
+def _load_tables(model: torch.nn.Module, saved: Any, path: Path, erased: Erased) -> None:
     if _KEY not in saved:
         raise FileError(f"{path} has no tables: it was saved without mneme.lightning.Tables")
     folder = _folder(os.path.realpath(path) if os.path.islink(path) else path)
-    checkpoint.load_tables(model, folder / pathlib.Path(saved[_KEY]).name)
+    checkpoint.load_tables(model, folder / pathlib.Path(saved[_KEY]).name, erased)
     for name in [name for name in saved["state_dict"] if name.endswith(f".{modules.MARK}")]:
         del saved["state_dict"][name]
     saved["state_dict"].update({name: rows.weight for name, rows in attached(model)})

@@ -155,6 +155,8 @@ class Snapshots:
         self._native = _mneme.Snapshots(link, place, deadline)
         #: The options of the bundle's version that `restore` makes, for `Client.publish_bundle`.
         self._into: dict[str, Any] | None = None
+        #: Whether `restore` only checks the erasures, for `mneme.torch.load`.
+        self._checks_erasures = False
         self._link, self._pushes = link, _pushes or Pushes()
 
     def __repr__(self) -> str:
@@ -246,6 +248,9 @@ class Snapshots:
         rows_only: bool = False,
         refuse_erased: bool = False,
         dry_run: bool = False,
+        erased_keys: Any = None,
+        hash_ids: bool = False,
+        allow_erased: bool = False,
     ) -> dict[str, Any]:
         """Restores a snapshot's tables, and returns what `mneme snapshot restore --json` prints.
 
@@ -255,8 +260,13 @@ class Snapshots:
         for serving. `shards`, `replicas` and `tier` of new tables are by default the snapshot's.
         `nodes` places each copy of a new table on that many nodes. `rows_only` leaves the optimizer
         state and the ages of rows out, so that a table that is replaced may have another optimizer.
-        A snapshot that is older than an erasure of one of its tables causes a warning, and with
-        `refuse_erased` a `TableStateError`. `dry_run` makes the checks, and changes nothing.
+        `dry_run` makes the checks, and changes nothing.
+
+        A snapshot that is older than an erasure of one of its tables raises `TableStateError`,
+        unless `erased_keys` lists all keys that were erased from that table. Their rows are left
+        out. It maps names of tables to keys, or is the keys of the only table; `hash_ids` is as in
+        `Client.erase`. `allow_erased` brings the rows back, with a warning, unless `refuse_erased`
+        overrides it.
 
         All sealed versions are published at once, or none is. `cast`, `quantize`, `min_rows`,
         `if_version` and `no_publish` apply to them as in `Client.publish`. `grants` gives the
@@ -276,7 +286,10 @@ class Snapshots:
             "seal": seal,
             "grants": grants,
             "rows_only": rows_only,
-            "refuse_erased": refuse_erased,
+            "allow_erased": allow_erased and not refuse_erased,
+            "erased_keys": [*files.keys_by_table(erased_keys).items()],
+            "hash_ids": hash_ids,
+            "checks_erasures": self._checks_erasures,
             "dry_run": dry_run,
             "version": files.version_options(
                 cast=cast,
@@ -292,7 +305,10 @@ class Snapshots:
             "tier": tier,
         }
         self._pushes.wait()
-        report = dict(json.loads(self._native.restore(name, options, self._into)))
+        text = self._native.restore(name, options, self._into)
+        if self._checks_erasures:
+            return {}
+        report = dict(json.loads(text))
         for call in after_reset:
             call()
         files.warn(report["warnings"], stacklevel=3)

@@ -17,6 +17,7 @@ from mneme import engram
 from mneme.client import Client
 from mneme.table import Table
 from mneme.torch import checkpoint, combined, modules, optimizer, qwen4
+from mneme.torch.restoring import Erased
 
 __all__ = ["Trainer", "create_table", "from_config", "from_pretrained", "save_pretrained"]
 
@@ -102,10 +103,15 @@ class Trainer(transformers.Trainer):
     """`transformers.Trainer` that also trains, clips, saves and loads the model's tables.
 
     It can be a base beside another subclass: `class Mine(mneme.transformers.Trainer, Theirs)`.
+    `erased_keys` and `allow_erased` are those of `mneme.torch.load`, for each checkpoint that the
+    trainer loads.
     """
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
+    def __init__(
+        self, *arguments: Any, erased_keys: Any = None, allow_erased: bool = False, **options: Any
+    ) -> None:
         super().__init__(*arguments, **options)
+        self._erased = Erased(erased_keys, allow_erased)
         self.add_callback(_ZeroGrad())
 
     def create_optimizer(self, *arguments: Any, **options: Any) -> Any:
@@ -139,7 +145,7 @@ class Trainer(transformers.Trainer):
         with modules.dense_only():
             # The trainer of sentence-transformers takes no `model`.
             super()._load_from_checkpoint(resume_from_checkpoint, *[model] * (model is not None))
-        checkpoint.load_tables(self.model, _subfolder(resume_from_checkpoint))
+        checkpoint.load_tables(self.model, _subfolder(resume_from_checkpoint), self._erased)
         self._has_loaded = True
 
     def _load_best_model(self) -> None:
@@ -150,7 +156,7 @@ class Trainer(transformers.Trainer):
         if self._has_loaded is None or not (
             self._has_loaded or modules.dense_state_dict(self.model)
         ):
-            checkpoint.load_tables(self.model, _subfolder(best))
+            checkpoint.load_tables(self.model, _subfolder(best), self._erased)
         elif not self._has_loaded:
             warnings.warn(
                 f"the trainer could not load {best}, so the tables keep their last rows too: with "

@@ -69,8 +69,7 @@ def without(rows: Rows, keys: list[int]) -> Rows:
 
 def erased(versions: Versions, keys: list[int]) -> Versions:
     published, previous = versions
-    is_clean = previous is not None and not previous.keys() & keys
-    return without(published, keys), previous if is_clean else None
+    return without(published, keys), None if previous is None else without(previous, keys)
 
 
 def without_new_version(report: Any) -> Any:
@@ -90,8 +89,9 @@ class History(SeededShell):
         #: The snapshots of `users` by their numbers, and its rows in the last backup.
         self.snapshots: dict[int, Rows] = {}
         self.backup: Rows = {}
-        #: The snapshots up to this one are older than an erasure of `users`.
+        #: The snapshots up to this one are older than an erasure of `users` or of its copies.
         self.outdated = 0
+        self.erased_keys: set[int] = set()
         self.versions: dict[int, Rows] = {}
         self.number = 1
         self.training_step = 100_000
@@ -209,7 +209,7 @@ class History(SeededShell):
 
             self.step_through(line, kills)
         if self.run("snapshot create --all --to ./backups --keep 1", None) is None:
-            self.run("snapshot restore ./backups --table team/users --replace")
+            self.run("snapshot restore ./backups --table team/users --replace --allow-erased")
             self.mutable = self.backup
             self.check()
         self.run(line)
@@ -236,6 +236,7 @@ class History(SeededShell):
             line, rows = "table publish team/live --from team/users", self.mutable
         elif source == "snapshot" and (newest := self.snapshots[max(self.snapshots)]):
             line, rows = "snapshot restore ./snapshots --as team/live --replace --seal", newest
+            line += " --allow-erased"
         published = lambda: [(make(old), old) for old, _ in self.possible]  # noqa: E731
         before = self.random.choice(["nothing", "refusal", "kill"])
         if before == "refusal":
@@ -275,6 +276,7 @@ class History(SeededShell):
 
     def note_erasure(self, keys: list[int]) -> None:
         self.mutable, self.outdated = without(self.mutable, keys), max(self.snapshots)
+        self.erased_keys |= {*keys}
         self.possible = [erased(own, keys) for own in self.possible]
         self.versions = {number: without(rows, keys) for number, rows in self.versions.items()}
 
@@ -282,13 +284,14 @@ class History(SeededShell):
         keys = self.some_keys(1, 2)
         of_keys = f"--keys-file {self.keys_file(keys)}"
         alone = self.run(f"table erase team/users {of_keys} --dry-run")
-        assert "team/live" in str(alone["warnings"]), "the published table is not named"
+        if all(keys & published.keys() for published, _ in self.possible):
+            assert "team/live" in str(alone["remaining"]), "the published table is not named"
         line = f"table erase team/users team/live team/ranker:users {of_keys}"
         if self.random.random() < 0.4:
             self.kill(line)
         self.planned(line, without_new_version)
         self.note_erasure(keys)
-        self.run("snapshot restore ./snapshots --replace --refuse-erased", False)
+        self.run("snapshot restore ./snapshots --replace", False)
 
     def erase_during_a_publish(self) -> None:
         keys, source, before = self.some_keys(1, 2), self.mutable, self.possible
@@ -315,10 +318,12 @@ class History(SeededShell):
         self.end(job, False)
 
     def try_to_erase(self, keys: list[int]) -> None:
-        """Erases from `live`. If that fails, it has deleted nothing."""
-        if self.run(f"table erase team/live --keys {self.joined(keys)}", None):
+        """Erases from `live`. If that fails, it has deleted no version."""
+        self.outdated = max(self.snapshots)
+        if self.run(f"table erase team/live --keys {self.joined(keys)} --only-named", None):
             self.possible = [erased(own, keys) for own in self.possible]
-        self.check()
+        else:  # the previous version comes second
+            self.possible += [(without(new, keys), old) for new, old in self.possible]
 
     def near_quota(self) -> None:
         self.import_version()
@@ -344,11 +349,8 @@ class History(SeededShell):
             os.pwrite(held.fileno(), b"bad!", at)
             if self.random.random() < 0.5:
                 self.run("table scrub team/live", None)
-            keys = self.some_keys(1, 2)
-            is_erased = self.run(f"table erase team/live --keys {self.joined(keys)}", None)
+            self.try_to_erase(self.some_keys(1, 2))
             os.pwrite(held.fileno(), row.tobytes(), at)
-        if is_erased:
-            self.possible = [erased(own, keys) for own in self.possible]
         self.run("table scrub team/live")
 
     def snapshot(self) -> None:
@@ -363,11 +365,19 @@ class History(SeededShell):
     def restore(self) -> None:
         number = self.random.choice([*self.snapshots])
         line = f"snapshot restore ./snapshots@s{number} --replace"
+        rows = self.snapshots[number]
+        if number <= self.outdated:
+            self.run(line, False)
+            if self.erased_keys and self.random.random() < 0.5:
+                line += f" --erased-keys {self.keys_file(sorted(self.erased_keys))}"
+                rows = without(rows, [*self.erased_keys])
+            else:
+                line += " --allow-erased"
         if self.random.random() < 0.3:
             self.kill(line)
         said = str(self.planned(line, without_new_version)["warnings"])
-        assert ("erased" in said) == (number <= self.outdated), f"its warnings are {said}"
-        self.mutable = self.snapshots[number]
+        assert ("erased" in said) == ("--allow-erased" in line), f"its warnings are {said}"
+        self.mutable = rows
 
     def ship(self) -> None:
         """A version is committed only if no NaN is left after its merges."""
@@ -390,7 +400,12 @@ class History(SeededShell):
 
     def publish_bundle(self) -> None:
         """The same job runs again after a refusal, and the next one after a kill."""
-        line = "bundle publish team/ranker --from ./snapshots --as team/users=users --number"
+        line = "bundle publish team/ranker --from ./snapshots --as team/users=users"
+        if max(self.snapshots) <= self.outdated:
+            self.number += 1
+            self.run(f"{line} --reuse shared --force --number {self.number}", False)
+            line += " --allow-erased"
+        line += " --number"
         options, rows = "--reuse shared --force --label live", self.snapshots[max(self.snapshots)]
         if is_killed := self.random.random() < 0.3:
             self.number += 1
@@ -469,7 +484,7 @@ class History(SeededShell):
     def await_health(self) -> None:
         """A dry run of an erasure reads every version of every table."""
         line = f"table erase team/users team/live team/ranker:users --keys {self.ids[0]} --dry-run"
-        self.repeat(line, lambda own: not own["remaining"])
+        self.repeat(f"{line} --only-named", lambda own: not own["remaining"])
 
 
 def play(binary: Sequence[Any], seed: int, each_step: bool) -> str:

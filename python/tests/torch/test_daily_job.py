@@ -111,7 +111,8 @@ def test_no_request_fails_or_mixes_two_models(tmp_path, preload):
         assert "TableStateError: another job has restored" in earlier.communicate("", 120)[1]
         assert run_job("2027-01-01", "user", "item").returncode == 0  # and stops nothing
         (terminal.directory / "erased.txt").write_text("24\n")  # who clicks afterwards
-        assert (later.communicate("24,101,1,0\n", 120)[1], later.returncode) == ("", 0)
+        said = later.communicate("24,101,1,0\n", 120)[1].splitlines()
+        assert later.returncode == 0 and all("none of the keys" in line for line in said)
         assert [has_trained(user) for user in (21, 22, 23, 24)] == [False, False, True, False]
         note_version()
 
@@ -134,3 +135,26 @@ def test_no_request_fails_or_mixes_two_models(tmp_path, preload):
         with_user, without = scores[answer["version"]]
         allowed = [without] if was_erased else [with_user, without]
         assert min(abs(answer["score"] - own) for own in allowed) < 1e-5
+
+
+def test_the_job_runs_again_after_a_kill_between_its_erasure_and_its_save(tmp_path):
+    model, job, *_ = blocks("docs/daily-job.md")
+    (tmp_path / "model.py").write_text(model.code)
+    (tmp_path / "job.py").write_text(job.code)
+    (tmp_path / "killed.py").write_text(job.code.replace("mneme.torch.save(", "os._exit(9) or ("))
+    (tmp_path / "erased.txt").touch()
+
+    def run_job(script, day):
+        command = [sys.executable, tmp_path / script, day, "user", "item"]
+        environment = {**os.environ, "MNEME_CONFIG": client.config}
+        return subprocess.run(command, env=environment, input=clicks(8), text=True).returncode
+
+    with mneme.dev(memory="dram:1GiB", deadline=60) as client:
+        assert run_job("job.py", "2027-01-01") == 0
+        (tmp_path / "erased.txt").write_text("7\n")
+        assert run_job("killed.py", "2027-01-02") == 9
+        client.begin_bundle("ranker").__enter__()  # as a job that was killed while it published
+        assert run_job("job.py", "2027-01-02") == 0
+        numbers = [own["number"] for own in client.describe_bundle("ranker")["versions"]]
+        for name in "train.ids.user", *(f"ranker.{own}.ids.user" for own in numbers):
+            assert 7 not in client.table(name) and 8 in client.table(name)

@@ -516,7 +516,7 @@ def test_a_tied_head_is_fetched_once_for_a_version_and_again_after_an_erasure(cl
     for own in weight.clone(), copy.deepcopy(weight), weight + 0, weight.unsafe_chunk(2)[0]:
         own.zero_()
     assert_same(served(IDS), plain(IDS))
-    cluster.erase(f"{name}:items", [7])
+    cluster.erase([f"{name}-0.items", f"{name}:items"], [7])
     plain.items.weight[7] = 0
     assert_same(served(IDS), plain(IDS))
 

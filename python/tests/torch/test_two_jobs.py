@@ -231,25 +231,33 @@ def test_own_resets_erasures_and_stock_checkpoints_stop_nothing(cluster, other, 
 
 
 @pytest.mark.parametrize("kind", ["attach", "modules"])
-def test_a_checkpoint_from_before_an_erasure_warns_or_is_refused(cluster, attach, tmp_path, kind):
+def test_a_checkpoint_from_before_an_erasure_needs_its_keys(cluster, attach, tmp_path, kind):
     model, optimizer = job(cluster, attach.prefix, kind)
     mneme.torch.save(train(model, optimizer, range(2)), tmp_path)
-    mneme.torch.load(model, tmp_path, refuse_erased=True)
+    words = cluster.table(f"{attach.prefix}.words")
+    saved = words.pull([1, 2]).tolist()
     train(model, optimizer, range(2))
-    cluster.erase([f"{attach.prefix}.words"], [1])
+    words.erase([1])
+    erased = words.pull([1]).tolist()
     before = copy.deepcopy(mneme.torch.dense_state_dict(model))
-    with pytest.raises(mneme.TableStateError, match="leave refuse_erased out"):
-        mneme.torch.load(model, tmp_path, refuse_erased=True)
-    torch.testing.assert_close(mneme.torch.dense_state_dict(model), before, rtol=0, atol=0)
-    with pytest.warns(UserWarning, match="erased after the snapshot"):
+    with pytest.raises(mneme.TableStateError, match="erased_keys.*allow_erased=True"):
         mneme.torch.load(model, tmp_path)
+    with pytest.raises(mneme.InvalidError, match="erased_keys names 'words'"):
+        mneme.torch.load(model, tmp_path, erased_keys={"words": [1]})
+    torch.testing.assert_close(mneme.torch.dense_state_dict(model), before, rtol=0, atol=0)
+    mneme.torch.load(model, tmp_path, erased_keys=lambda: {words.name: [1]})
+    assert words.pull([1, 2]).tolist() == [*erased, saved[1]]
+    with pytest.warns(UserWarning, match="erased after the snapshot"):
+        mneme.torch.load(model, tmp_path, allow_erased=True)
+    assert words.pull([1, 2]).tolist() == saved
 
 
-def test_another_optimizer_after_an_erasure_costs_no_loaded_rows(cluster, attach, tmp_path):
+@pytest.mark.parametrize("listed", [[], [4]])
+def test_another_optimizer_after_an_erasure_costs_no_loaded_rows(cluster, attach, tmp_path, listed):
     mneme.torch.save(train(*job(cluster, attach.prefix, "attach"), range(2)), tmp_path)
     model, _ = job(cluster, f"{attach.prefix}-b", "attach")
-    mneme.torch.load(model, tmp_path, refuse_erased=True)
     words = f"{attach.prefix}-b.words"
+    mneme.torch.load(model, tmp_path, erased_keys={words: listed})
     cluster.erase([words], [1])
     before = cluster.table(words).pull([2, 3]).tolist()
     with pytest.raises(mneme.TableStateError, match="erased since"):

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import lightning
+import mneme.accelerate
 import mneme.lightning
 import mneme.torch
 import mneme.transformers
@@ -111,3 +112,35 @@ def test_two_ranks_in_each_framework(cluster, tmp_path):
         for rank in ranks:
             rank.kill()
             rank.wait()
+
+
+@pytest.mark.parametrize("framework", ["lightning", "accelerate", "transformers"])
+def test_a_checkpoint_from_before_an_erasure_needs_its_keys(cluster, tmp_path, framework):
+    model = runs.Model(runs.offloader(cluster, tmp_path.name))
+    users, file = model.user.table, tmp_path / "saved.ckpt"
+
+    def adapter(**options):
+        """Its functions that save and load."""
+        if framework == "accelerate":
+            accelerator = mneme.accelerate.Accelerator(cpu=True, **options)
+            accelerator.prepare(model, torch.nn.Linear(1, 1))
+            return lambda: accelerator.save_state(file), lambda: accelerator.load_state(file)
+        if framework == "transformers":
+            arguments = transformers.TrainingArguments(str(tmp_path), use_cpu=True, report_to=[])
+            own = mneme.transformers.Trainer(model, arguments, **options)
+            return lambda: own.save_model(str(file)), lambda: own._load_from_checkpoint(str(file))
+        tables = mneme.lightning.Tables(**options)
+        trainer = lightning.Trainer(accelerator="cpu", callbacks=[tables], logger=False)
+        data = torch.utils.data.DataLoader(runs.IDS, 16)
+        trainer.validate(model, data, verbose=False)
+        return lambda: trainer.save_checkpoint(file), lambda: trainer.validate(model, data, file)
+
+    save, load = adapter()
+    save()
+    users.erase([3])
+    wanted = users.pull([2, 3]).tolist()
+    users.push([2], [[9] * 4], mode="assign")
+    with pytest.raises(mneme.TableStateError, match="erased since"):
+        load()
+    adapter(erased_keys={users.name: [3]})[1]()
+    assert users.pull([2, 3]).tolist() == wanted

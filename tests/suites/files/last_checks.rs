@@ -117,14 +117,14 @@ fn a_stopped_erasure_deletes_no_version_for_room() {
     fleet.ok("import red/t 1.npy --create --seal --shards 1");
     fleet.ok("import red/t 1.npy --seal");
     fleet.ok("tenant set red --max-bytes 2560KiB");
-    let erase = Erase::new(["red/t"]).keys(RowKeys::from(vec![0]));
+    let erase = Erase::new(["red/t"]).keys(vec![0]).release_previous(true);
     // It reports before and after its search, and when it plans the new version.
     let mut reports = 1..;
     let mut signal = signal_after(|_| reports.next() == Some(3));
     assert_interrupted(erase.run_with(&fleet.client(), &mut signal));
     assert_eq!(fleet.ok("table describe red/t")["previous_generation"], 1);
     assert_contains!(
-        fleet.ok("table erase red/t --keys 0")["warnings"],
+        fleet.ok("table erase red/t --keys 0 --release-previous")["warnings"],
         "no room"
     );
 }
@@ -139,7 +139,7 @@ fn a_stopped_delta_deletes_no_row() {
     fleet.ok("push source --mode assign --keys 7 --values [[3]]");
     fleet.ok("snapshot create source --to ./saved --name b");
     fleet.ok("export source ab.parquet --since ./saved@a --until ./saved@b");
-    fleet.ok("snapshot restore ./saved@a --as t");
+    fleet.ok("snapshot restore ./saved@a --as t --allow-erased");
     let import = Import::new("t", fleet.path("ab.parquet")).delta(true);
     let client = fleet.client();
     let checked = import.check(&client).unwrap();

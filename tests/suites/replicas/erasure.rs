@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use mneme_admin::Publish;
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{PathChoice, PushMode, PushOptions, Status};
+use mneme_client::{LoadAt, LoadRows, PathChoice, PushMode, PushOptions, Status};
 use mneme_tests::files::{f32_bytes, files_below, flip_bit, write_f32_npy, write_filled_npy};
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::limits::SOON;
@@ -92,7 +92,7 @@ fn an_erased_row_leaves_all_files_and_never_returns() {
 
     let erase = format!("table erase users live ranker:users --keys {MARKED}");
     let planned = fleet.mneme().ok(&format!("{erase} --dry-run")).stdout;
-    assert_contains!(planned, "the table loses its rollback");
+    assert_contains!(planned, "would replace the previous version");
     assert!(tables.iter().all(|own| rows_of(own, &marked) != [None]));
 
     fleet.nodes[2].kill();
@@ -131,7 +131,7 @@ fn an_erased_row_leaves_all_files_and_never_returns() {
         left.is_empty()
     });
     fleet.ok("table set live --no-protect");
-    fleet.refused("table rollback live", &["no version"]);
+    fleet.ok("table rollback live");
     fleet.ok("bundle rollback ranker --from 2");
     fleet.restart_all();
     for (table, before) in tables.iter().zip(before) {
@@ -238,8 +238,9 @@ fn an_erasure_counts_on_the_room_that_it_frees_and_reports_what_it_did_before_an
     };
     import_rows(12_000, "t --create");
     import_rows(12_000, "t");
-    fleet.ok("table erase t --keys 0 --dry-run");
-    fleet.ok("table erase t --keys 0");
+    fleet.refused("table erase t --keys 0", &["--release-previous"]);
+    fleet.ok("table erase t --keys 0 --release-previous --dry-run");
+    fleet.ok("table erase t --keys 0 --release-previous");
 
     import_rows(12_000, "other --create");
     fleet.ok("table create h --kind hashed --dtype f32 --dim 1 --shards 1");
@@ -322,7 +323,7 @@ fn a_restore_says_that_its_snapshot_is_older_than_an_erasure() {
     dev.ok("snapshot create users --to ./s --name new");
     dev.ok("snapshot restore ./s@new --replace --refuse-erased");
     let refused = |options: &str| {
-        let line = format!("snapshot restore ./s@old --refuse-erased {options}");
+        let line = format!("snapshot restore ./s@old {options}");
         dev.refused(&line, &["erased since the snapshot"]);
     };
     refused("--replace");
@@ -330,7 +331,9 @@ fn a_restore_says_that_its_snapshot_is_older_than_an_erasure() {
     assert_eq!(Rows::open(&dev.client(), "users").pull(&[7, 8]), [0.0, 2.0]);
     let warns = |line: &str, table: &str| {
         let advice = format!("mneme table erase default/{table}`");
-        assert_contains!(dev.ok(line)["warnings"].to_string(), &advice);
+        dev.refused(line, &["erased since the snapshot", "--allow-erased"]);
+        let restored = dev.ok(&format!("{line} --allow-erased"));
+        assert_contains!(restored["warnings"].to_string(), &advice);
     };
     warns(
         "bundle publish ranker --from ./s@old --number 1",
@@ -349,7 +352,7 @@ fn a_restore_says_that_its_snapshot_is_older_than_an_erasure() {
     // So does a dropped version of a bundle.
     dev.ok("bundle publish pruned --from ./s@new --number 1");
     dev.ok("snapshot create pruned.1.users --to ./s --name version");
-    dev.ok("table erase pruned:users --keys 8");
+    dev.ok("table erase pruned:users --keys 8 --only-named");
     dev.ok("bundle drop pruned@1");
     warns(
         "bundle publish pruned --from ./s@version --number 2",
@@ -357,9 +360,9 @@ fn a_restore_says_that_its_snapshot_is_older_than_an_erasure() {
     );
 
     // A version that is newer than the erasure stays clean when an erased one is dropped.
-    dev.ok("bundle publish ranker --from ./s@new --number 2");
+    dev.ok("bundle publish ranker --from ./s@new --number 2 --allow-erased");
     dev.ok("table erase ranker:users --keys 9");
-    dev.ok("bundle publish ranker --from ./s@new --number 3");
+    dev.ok("bundle publish ranker --from ./s@new --number 3 --allow-erased");
     dev.ok("snapshot create ranker.3.users --to ./s --name clean");
     dev.ok("bundle drop ranker@1");
     dev.ok("snapshot restore ./s@clean --as clean --refuse-erased");
@@ -373,7 +376,7 @@ fn a_source_that_is_erased_and_dropped_ends_its_publish() {
     Rows::open(&client, "users").assign(&[7, 8], &[1.0, 2.0]);
     let published = Publish::new("live", "users").run_with(&client, &mut |now| {
         if now.done_rows == 2 && client.table("users").is_ok() {
-            dev.ok("table erase users --keys 7");
+            dev.ok("table erase users --keys 7 --only-named");
             dev.ok("table drop users");
         }
         ControlFlow::Continue(())
@@ -393,7 +396,7 @@ fn a_restore_that_refuses_an_erasure_empties_no_table() {
     large.assign(&[0], &[2.0]);
     dev.ok("table erase small --keys 7");
     dev.ok("table drop small");
-    let restore = "snapshot restore ./s --replace --refuse-erased";
+    let restore = "snapshot restore ./s --replace";
     dev.refused(restore, &["erased since the snapshot"]);
     assert_eq!(large.pull(&[0]), [2.0]);
 }
@@ -412,18 +415,23 @@ fn an_erasure_names_the_tables_that_were_published_from_its_own() {
         dev.ok("table erase users --keys 7 --dry-run")["copies"],
         all
     );
-    let erased = dev.ok("table erase users live --keys 7");
-    let advice = "mneme table erase default/staged default/restored";
-    assert_contains!(erased["warnings"].to_string(), advice);
+    let advice = "name default/restored default/staged after them";
+    let ended = dev.mneme().run("table erase users live --keys 7");
+    assert_contains!(ended.stderr, advice);
+    assert_eq!(ended.code, 1);
     // The version that the erasure has made keeps its sources.
-    assert_eq!(dev.ok("table erase users --keys 8")["copies"], all);
+    assert_eq!(
+        dev.ok("table erase users --keys 8 --only-named")["copies"],
+        all
+    );
 
     // A daily job erases its list again, which its bundle has never had.
     dev.ok("table create trained --kind hashed --dtype f32 --dim 1");
     Rows::open(&dev.client(), "trained").assign(&[8], &[2.0]);
     dev.ok("snapshot create trained --to ./t");
     dev.ok("bundle publish ranker --from ./t --number 1");
-    let copies = |key| dev.ok(&format!("table erase trained --keys {key}"))["copies"].clone();
+    let copies =
+        |key| dev.ok(&format!("table erase trained --keys {key} --only-named"))["copies"].clone();
     assert_eq!(copies(7), json!([]));
     assert_eq!(copies(8), json!(["default/ranker.1.trained"]));
 }
@@ -507,7 +515,7 @@ fn the_last_whole_version_outlasts_a_bad_block_that_no_read_has_met() {
         fleet.refused(&import, &["is the only complete one"]);
     }
     fleet.ok("table rollback t");
-    fleet.ok("table erase t --keys 7");
+    fleet.ok("table erase t --keys 7 --release-previous");
     let found = Rows::open(&fleet.client(), "t").pull(&[7, 255]);
     assert!(found == [vec![0.0; disk::DIM], disk::values(&[255], 1)].concat());
 }
@@ -542,14 +550,16 @@ fn an_erasure_releases_versions_for_its_quota_only_if_that_is_enough() {
     import_rows(1024, "--no-publish");
     fleet.ok("tenant set red --max-bytes 7MiB");
     for options in ["--dry-run", ""] {
-        fleet.refused(&format!("table erase red/t --keys 0 {options}"), &["quota"]);
+        let erase = format!("table erase red/t --keys 0 --release-previous {options}");
+        fleet.refused(&erase, &["quota"]);
     }
     let versions = fleet.client().table("red/t").unwrap().versions().unwrap();
     assert!(versions.previous.is_some() && versions.staged.len() == 1);
 
     fleet.ok("tenant set red --max-bytes 8704KiB");
     for options in ["--dry-run", ""] {
-        let erased = fleet.ok(&format!("table erase red/t --keys 0 {options}"));
+        let erase = format!("table erase red/t --keys 0 --release-previous {options}");
+        let erased = fleet.ok(&erase);
         assert_contains!(erased["warnings"], "no room");
         assert_eq!(erased["tables"][0]["released_staged"], json!([3]));
     }
@@ -636,7 +646,7 @@ fn a_full_quota_is_refused_in_dry_runs_too_and_with_a_remedy_that_helps() {
     }
 
     fleet.ok("tenant set red --max-bytes 1536KiB");
-    let erase = "table erase red/t --keys 0";
+    let erase = "table erase red/t --keys 0 --release-previous";
     let line = fleet.refused(erase, &["even without the versions"]).stderr;
     fleet.ok(line.split('`').nth(1).unwrap().trim_start_matches("mneme "));
     fleet.ok(erase);
@@ -645,16 +655,36 @@ fn a_full_quota_is_refused_in_dry_runs_too_and_with_a_remedy_that_helps() {
 }
 
 #[test]
-fn an_erasure_names_the_sources_that_have_its_keys_and_repeats_hash_ids() {
+fn a_repeated_erasure_removes_the_version_that_a_killed_one_has_left() {
     let dev = Dev::start_with(&["--nodes", "1"]);
-    dev.ok("table create users --kind hashed --dtype f32 --dim 1");
-    let keys = ["ann", "bob"].map(mneme_client::string_key);
-    Rows::open(&dev.client(), "users").assign(&keys, &[1.0; 2]);
-    dev.ok("table publish live --from users");
-    let erase = |line: &str| dev.ok(&format!("table erase {line} --hash-ids"))["warnings"].clone();
-    assert_contains!(erase("live --keys ann"), "erase default/users --hash-ids`");
-    assert_contains!(erase("users --keys bob"), "erase default/live --hash-ids`");
-    assert_eq!(erase("live --keys bob"), json!([]));
+    import(&dev, &[1.0, 2.0], "--create");
+    let client = dev.client();
+    let table = client.table("t").unwrap();
+    let mut left = table.load_to_erase(LoadRows::Dense, 2, None).unwrap();
+    let rows = f32_bytes(&[0.0, 2.0]).into();
+    left.put_bytes(LoadAt::Row(0), rows).unwrap();
+    left.stage().unwrap();
+    dev.refused("table publish t", &["belongs to an erasure"]);
+    dev.ok("table erase t --keys 0");
+    assert_eq!(table.versions().unwrap().staged, []);
+}
+
+#[test]
+fn before_cluster_version_6_the_rollback_goes_only_on_request() {
+    let mut fleet = Fleet::start(&[]);
+    fleet.meta.kill();
+    fleet.wipe_member(1);
+    fleet.start_member_after(1, "export MNEME_TEST_CLUSTER_VERSION=5");
+    fleet.add_ready(NodeSetup::with_mib(64));
+    import(&fleet, &[1.0, 2.0], "--create");
+    import(&fleet, &[3.0, 4.0], "");
+    fleet.refused(
+        "table erase t --keys 0",
+        &["finalize", "--release-previous"],
+    );
+    assert_eq!(served(&fleet), [3.0, 4.0]);
+    fleet.ok("table erase t --keys 0 --release-previous");
+    assert_eq!(served(&fleet), [0.0, 4.0]);
 }
 
 #[test]
@@ -668,8 +698,8 @@ fn an_erasure_that_misses_its_rows_names_the_likely_cause() {
         format!("table erase {options} --keys-file keys.txt")
     };
     for (options, text, cause) in [
-        ("h", "1001\n", "give --hash-ids"),
-        ("h --hash-ids", "7.0\n", "leave --hash-ids out"),
+        ("h --only-named", "1001\n", "give --hash-ids"),
+        ("h --hash-ids", "7.0\n", "none of the keys"),
         ("s", "ann,2027-01-04\n", "a comma or a tab"),
         ("s", "ann\t2027-01-04\n", "a comma or a tab"),
         ("s", "ann\n", "none of the keys"),
@@ -699,7 +729,8 @@ fn a_restore_warns_of_an_erasure_before_it_changes_a_table() {
         "snapshot restore ./s@old --replace",
         "bundle publish ranker --from ./s@old",
     ] {
-        assert_contains!(dev.mneme().ok(line).stderr, "even if this restore is");
+        let said = dev.mneme().ok(&format!("{line} --allow-erased")).stderr;
+        assert_contains!(said, "even if this restore is");
     }
 }
 
@@ -710,7 +741,7 @@ fn a_new_cluster_learns_of_an_erasure_from_a_later_backup() {
     let dev = Dev::start_with(&["--nodes", "1"]);
     dev.ok(&format!("snapshot restore {place} --all"));
     dev.ok(&format!("snapshot create users --to {place} --name own"));
-    let restore = |name| format!("snapshot restore {place}@{name} --replace --refuse-erased");
+    let restore = |name| format!("snapshot restore {place}@{name} --replace");
     dev.refused(&restore("old"), &["erased since the snapshot"]);
     dev.ok(&restore("new"));
     dev.ok(&restore("own"));

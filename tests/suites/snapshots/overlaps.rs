@@ -218,9 +218,9 @@ fn no_rollback_serves_the_incomplete_rows_that_a_version_has_replaced() {
 }
 
 #[test]
-fn refuse_erased_fails_a_restore_whose_source_is_erased_meanwhile() {
+fn a_restore_fails_if_its_source_is_erased_meanwhile() {
     let (fleet, client) = saved();
-    let restore = restore_a().rename(None, "u").refuse_erased(true);
+    let restore = restore_a().rename(None, "u");
     let restored = during(&client, &restore, || {
         fleet.ok("table erase t --keys 7");
         ControlFlow::Continue(())
@@ -239,6 +239,8 @@ fn a_faulty_publish_keeps_the_open_version_even_at_a_full_quota() {
     fleet.ok("tenant set red --max-bytes 1KiB");
     let publish = "bundle publish red/ranker --from ./own --replace-open";
     fleet.refused(&format!("{publish} --replicas 3"), &["copies"]);
+    fleet.refused(publish, &["quota"]);
+    fleet.ok("tenant set red --max-bytes none");
     std::fs::remove_dir_all(fleet.path("own/data")).unwrap();
     fleet.refused(publish, &["own"]);
     assert_eq!(contents(&client, "red/ranker.1.t").len(), 100);

@@ -18,6 +18,8 @@ pub(super) struct IntoBundle {
     prefix: String,
     /// The short names of the tables that the version reuses.
     skipped: Vec<String>,
+    /// In a dry run, the tables of the open version that this one will replace.
+    pub(super) replaced: Option<Vec<TableSummary>>,
 }
 
 /// The bundle and the number that have reserved a table's name, and the table's short name.
@@ -44,8 +46,20 @@ impl Restore {
 
     /// Restores the tables under the prefix of an open version. New names are short names.
     pub(crate) fn into_bundle(mut self, prefix: String, skipped: Vec<String>) -> Self {
-        self.bundle = Some(IntoBundle { prefix, skipped });
+        self.bundle = Some(IntoBundle {
+            prefix,
+            skipped,
+            replaced: None,
+        });
         self
+    }
+
+    /// Makes this the dry run of a version that replaces an open one with these tables.
+    pub(crate) fn instead_of(mut self, open: Vec<TableSummary>) -> Self {
+        if let Some(into) = &mut self.bundle {
+            into.replaced = Some(open);
+        }
+        self.dry_run(true)
     }
 
     /// A table's name in the version that is filled; `None` if the version reuses it.
@@ -111,24 +125,32 @@ impl Restore {
         self.replace && table.state == TableState::Sealed && versions.any(is_same)
     }
 
-    /// Restores the records of bundles, and returns warnings. The tables are complete by now, so a
-    /// failure is only a warning.
+    /// Restores the records of bundles, and returns warnings. One that fails does not stop the
+    /// others.
     pub(super) fn restore_bundles(
         &self,
         client: &Client,
         saved: Vec<BundleRecord>,
         has_catalogue: bool,
-    ) -> Vec<String> {
+    ) -> Result<Vec<String>, SnapshotError> {
         let mut warnings = Vec::new();
+        let mut failed = None;
         for saved in saved {
             let name = saved.name.clone();
-            let restored = restore_record(client, saved, has_catalogue || self.grants);
-            let failed = |error| format!("is incomplete, so repeat this with --replace: {error}");
-            for line in restored.unwrap_or_else(|error| vec![failed(error)]) {
-                warnings.push(format!("bundle '{name}' {line}"));
+            match restore_record(client, saved, has_catalogue || self.grants) {
+                Ok(lines) => {
+                    warnings.extend(lines.iter().map(|own| format!("bundle '{name}' {own}")))
+                }
+                Err(error) => {
+                    let outcome = format!(
+                        "the tables are restored, but bundle '{name}' is incomplete, so repeat \
+                         this with --replace"
+                    );
+                    failed.get_or_insert(SnapshotError::from(error).during(outcome));
+                }
             }
         }
-        warnings
+        failed.map_or(Ok(warnings), Err)
     }
 }
 

@@ -2,7 +2,7 @@
 //! nodes from a repository. Shards are read in parallel, so this module uses the sinks of `bulk`
 //! but not its copy loop.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -55,6 +55,17 @@ pub(super) struct Source<'a> {
     pub(super) spec: &'a TableSpec,
     pub(super) shape: RowShape,
     pub(super) shards: &'a [StoredShard],
+    /// The keys of the rows that are left out, in ascending order. Only this process can do that.
+    pub(super) left_out: &'a [u64],
+}
+
+impl Source<'_> {
+    /// The rows that a table gets. A dense one has a row for each key that is left out, too.
+    pub(super) fn rows(&self) -> u64 {
+        let stored: u64 = self.shards.iter().map(|shard| shard.rows).sum();
+        let is_hashed = self.spec.dense_layout().is_none();
+        stored - u64::from(is_hashed) * self.left_out.len() as u64
+    }
 }
 
 impl<'a> From<&'a StoredTable> for Source<'a> {
@@ -63,6 +74,7 @@ impl<'a> From<&'a StoredTable> for Source<'a> {
             spec: &stored.spec,
             shape: stored.shape(),
             shards: &stored.shards,
+            left_out: &[],
         }
     }
 }
@@ -100,7 +112,7 @@ impl Filler<'_> {
         table: &Table,
         progress: OnProgress<'_>,
     ) -> Result<(), SnapshotError> {
-        let source = target.stored.into();
+        let source = target.source();
         if target.rows_only {
             let sink = bulk::assign_to(table, bulk::push_settings(false, Some(self.deadline)));
             let stride = target.spec.row_bytes() as usize;
@@ -109,7 +121,7 @@ impl Filler<'_> {
                 sink(&Batch::gather(rows, stride, None))
             });
         }
-        if self.snapshots.directory().is_none() && target.foreign_steps.is_none() {
+        if self.nodes_can_read(source) && target.foreign_steps.is_none() {
             let (_, nodes) = table.serving_nodes()?;
             let mark = Some(target.mark);
             self.read_at_nodes(source, table, TableGeneration(0), mark, &nodes, progress)?;
@@ -131,7 +143,30 @@ impl Filler<'_> {
         })
     }
 
-    /// The exact number of rows that each shard of a hashed table gets.
+    pub(super) fn nodes_can_read(&self, source: Source<'_>) -> bool {
+        self.snapshots.directory().is_none() && source.left_out.is_empty()
+    }
+
+    /// Those of the ascending `keys` that have a row.
+    pub(super) fn find(
+        &self,
+        source: Source<'_>,
+        keys: &[u64],
+        progress: OnProgress<'_>,
+    ) -> Result<Vec<u64>, SnapshotError> {
+        let found = Mutex::new(BTreeSet::new());
+        self.read_here(source, progress, |_, rows| {
+            let own = rows.iter().map(|row| row.key);
+            let own = Vec::from_iter(own.filter(|key| keys.binary_search(key).is_ok()));
+            found.lock().expect("no thread panics").extend(own);
+            Ok(())
+        })?;
+        Ok(Vec::from_iter(
+            found.into_inner().expect("no thread panics"),
+        ))
+    }
+
+    /// The exact number of rows that each shard of a hashed table gets, with those left out.
     pub(super) fn rows_per_shard(
         &self,
         source: Source<'_>,
@@ -193,7 +228,15 @@ impl Filler<'_> {
             let index = Index::read(self.snapshots, shard)?;
             let chunks = 0..index.chunks();
             read_rows(self.snapshots, &index, source.shape, chunks, |rows| {
-                store(shard, rows)?;
+                if source.left_out.is_empty() {
+                    store(shard, rows)?;
+                } else {
+                    let is_kept = |row: &Row<'_>| source.left_out.binary_search(&row.key).is_err();
+                    let mut kept = Vec::from_iter(rows.iter().copied().filter(is_kept));
+                    if !kept.is_empty() {
+                        store(shard, &mut kept)?;
+                    }
+                }
                 tally.add(rows.len() as u64)
             })
         });
@@ -349,7 +392,7 @@ pub(super) fn check_rows(
         return Ok(uncounted(&why));
     }
     let found = report.rows;
-    let wanted = target.stored.rows();
+    let wanted = target.source().rows();
     if found == wanted || target.spec.dense_layout().is_some() {
         return Ok(None);
     }

@@ -23,6 +23,7 @@ use std::ops::ControlFlow;
 
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Refusal};
+use mneme_files::RowKeys;
 use mneme_host::sort::SharedSort;
 use mneme_proto::bundle::BundleRecord;
 use mneme_proto::schema::{TableSpec, TierChoice};
@@ -53,7 +54,10 @@ pub struct Restore {
     seal: bool,
     grants: bool,
     rows_only: bool,
-    refuse_erased: bool,
+    allow_erased: bool,
+    /// The erased keys of tables. The name may be `None` if there is one table.
+    erased_keys: Vec<(Option<String>, RowKeys)>,
+    hash_ids: bool,
     dry_run: bool,
     replicas: Option<u32>,
     nodes: Option<u32>,
@@ -75,7 +79,9 @@ impl Restore {
             seal: false,
             grants: false,
             rows_only: false,
-            refuse_erased: false,
+            allow_erased: false,
+            erased_keys: Vec::new(),
+            hash_ids: false,
             dry_run: false,
             replicas: None,
             nodes: None,
@@ -101,9 +107,12 @@ impl Restore {
         /// Leaves the optimizer state and the ages of rows out, so that a table that is replaced
         /// may have another optimizer. The rows pass through this process.
         pub fn rows_only(bool);
-        /// Refuses a snapshot that is older than an erasure of one of its tables. Otherwise that is
-        /// a warning.
-        pub fn refuse_erased(bool);
+        /// Takes a snapshot that is older than an erasure of one of its tables, with a warning,
+        /// although that brings the erased rows back.
+        pub fn allow_erased(bool);
+        /// Tables of integer keys have the string ids of [`Restore::erased_keys`] under their
+        /// [`string_key`](mneme_client::string_key), as the hashed tables of torch's `attach` do.
+        pub fn hash_ids(bool);
         /// Changes nothing: makes the checks that come before the first change, and says what would
         /// be restored.
         pub fn dry_run(bool);
@@ -116,6 +125,28 @@ impl Restore {
     }
 
     version_setters!(version);
+
+    /// Refuses a snapshot that is older than an erasure of one of its tables. That is the default,
+    /// and only [`Restore::allow_erased`] turns it off.
+    pub const fn refuse_erased(mut self, refuse_erased: bool) -> Self {
+        self.allow_erased &= !refuse_erased;
+        self
+    }
+
+    /// Leaves the rows of these keys out of a table, so that the snapshot may be older than their
+    /// erasure. List all keys that were erased since: mneme cannot check that.
+    ///
+    /// `table` is its old or its new name, or `BUNDLE:TABLE`. It may be `None` if there is one
+    /// table. A dense row becomes what an erasure makes of it.
+    pub fn erased_keys<'a>(
+        mut self,
+        table: impl Into<Option<&'a str>>,
+        keys: impl Into<RowKeys>,
+    ) -> Self {
+        let table = table.into().map(str::to_owned);
+        self.erased_keys.push((table, keys.into()));
+        self
+    }
 
     /// Restores only these tables, by their names in the snapshot.
     pub fn tables(self, tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
@@ -133,8 +164,9 @@ impl Restore {
     /// Restores the tables.
     ///
     /// # Errors
-    /// [`SnapshotError::Refused`] if a table exists, is protected or does not fit; no table has
-    /// changed then. After a later failure the message says what has become of the tables.
+    /// [`SnapshotError::Refused`] if a table exists, is protected, does not fit or was erased since
+    /// the snapshot; no table has changed then. After a later failure the message says what has
+    /// become of the tables.
     pub fn run(&self, client: &Client) -> Result<Restored, SnapshotError> {
         self.run_with(client, &mut |_| ControlFlow::Continue(()))
     }
@@ -151,11 +183,24 @@ impl Restore {
         let snapshots = Snapshots::open(client, &self.from.place)?.deadline(self.version.deadline);
         let manifest = self.manifest(client, &snapshots)?;
         let snapshot = snapshots.reference(&manifest.name);
+        if self.all && client.is_new_cluster()? {
+            // Filling the catalogue is the first change.
+            self.check_stored(client, &snapshots, &manifest)?;
+        }
         let (has_catalogue, mut warnings) =
             self.begin_with_catalogue(client, &snapshots, &manifest)?;
         let bundles = self.saved_bundles(client, &snapshots, &manifest)?;
         let mut targets = self.targets(client, &manifest, &bundles)?;
         let erased = self.check_erasures(client, &snapshots, &manifest, &mut targets)?;
+        let mut filler = Filler {
+            client,
+            snapshots: &snapshots,
+            tally: Tally::new(0).into(),
+            deadline: self.version.deadline(),
+        };
+        for target in &mut targets {
+            target.find_left_out(&filler, progress)?;
+        }
         if !has_catalogue {
             self.find_grants(client, &snapshots, &manifest, &mut targets)?;
         }
@@ -171,32 +216,24 @@ impl Restore {
         let _held = is_held.then(|| snapshots.hold(&manifest.name));
         snapshots.verify_tables(&at_stake, progress)?;
         if !self.dry_run {
-            for line in erased {
+            for line in &erased {
                 // A restore that is interrupted or killed has no report.
                 tracing::warn!("{line}, even if this restore is interrupted");
             }
-            let filler = Filler {
-                client,
-                snapshots: &snapshots,
-                tally: Tally::new(targets.iter().map(|target| target.stored.rows()).sum()).into(),
-                deadline: self.version.deadline(),
-            };
+            filler.tally = Tally::new(targets.iter().map(|own| own.stored.rows()).sum()).into();
             let filled = self.fill_all(&filler, &mut targets, by_turns, progress);
             filled.map_err(|error| error.during(target::undo(client, &targets)))?;
             let mut mutable = targets.iter().filter(|target| !target.is_sealed);
             mutable.try_for_each(|target| target.complete(client))?;
         }
-        match self.find_erasures(client, manifest.created_ms, &mut targets, false) {
-            Ok(erased) => warnings.extend(erased),
-            Err(error) => warnings.push(format!(
-                "the snapshot may be older than an erasure: {error}"
-            )),
-        }
+        let late = erasures::late_warnings(client, &manifest, &targets);
+        warnings.extend(erased.into_iter().filter(|line| !late.contains(line)));
+        warnings.extend(late);
         let table = |target: &Target<'_>| RestoredTable {
             table: target.name.clone(),
             tenant: target.spec.tenant.clone(),
             listed_name: as_listed(client, &target.name),
-            rows: target.stored.rows(),
+            rows: target.source().rows(),
             shards: target.spec.shards,
             state: if !target.is_sealed {
                 "mutable"
@@ -212,7 +249,7 @@ impl Restore {
         let tables = targets.iter().map(table).collect();
         warnings.extend(targets.into_iter().flat_map(Target::into_warnings));
         if !self.dry_run {
-            warnings.extend(self.restore_bundles(client, bundles, has_catalogue));
+            warnings.extend(self.restore_bundles(client, bundles, has_catalogue)?);
         }
         Ok(Restored {
             snapshot,
@@ -231,9 +268,8 @@ impl Restore {
         snapshot: &str,
         targets: &mut [Target<'_>],
     ) -> Result<bool, SnapshotError> {
-        if self.dry_run && self.bundle.is_some() {
-            // The open version that this one replaces may hold the room.
-            return room::check_placement(client, snapshot, targets).map(|()| false);
+        if let Some(open) = self.bundle.as_ref().and_then(|into| into.replaced.as_ref()) {
+            return room::check_room_instead_of(client, snapshot, targets, open).map(|()| false);
         }
         match room::check_room(client, snapshot, targets) {
             Ok(()) => Ok(false),
@@ -299,7 +335,7 @@ impl Restore {
             version.origin = target.origin();
             let mut rows = StoredRows {
                 filler: filler.clone(),
-                source: target.stored.into(),
+                source: target.source(),
                 is_verified: by_turns || target.loses_rows(),
             };
             let of_all_tables = &mut |_| progress(filler.tally.progress());
@@ -316,6 +352,18 @@ impl Restore {
         publish(client, loaded)
     }
 
+    fn chosen<'a>(&self, manifest: &'a Manifest) -> Vec<&'a StoredTable> {
+        let is_named = |stored: &StoredTable| self.tables.iter().any(|name| stored.is_named(name));
+        let all = manifest.tables.iter();
+        Vec::from_iter(all.filter(|stored| self.tables.is_empty() || is_named(stored)))
+    }
+
+    fn new_name(&self, stored: &StoredTable) -> Option<&String> {
+        let mut names = self.names.iter();
+        let found = names.find(|(old, _)| old.as_ref().is_none_or(|old| stored.is_named(old)));
+        found.map(|(_, new)| new)
+    }
+
     /// Chooses and checks the tables.
     fn targets<'a>(
         &self,
@@ -325,8 +373,7 @@ impl Restore {
     ) -> Result<Vec<Target<'a>>, SnapshotError> {
         let refuse = |why: String| Err(SnapshotError::Options(why));
         let named = |stored: &StoredTable| self.tables.iter().find(|name| stored.is_named(name));
-        let mut chosen = Vec::from_iter(&manifest.tables);
-        chosen.retain(|stored| self.tables.is_empty() || named(stored).is_some());
+        let chosen = self.chosen(manifest);
         let is_chosen = |name: &String| chosen.iter().any(|stored| stored.is_named(name));
         let version = &self.version;
         if version.replace_previous && !self.replace {
@@ -369,11 +416,8 @@ impl Restore {
         let bundles = client.bundle_records()?.bundles;
         let mut targets = Vec::<Target<'a>>::new();
         for stored in chosen {
-            let mut names = self.names.iter();
-            let renamed =
-                names.find(|(old, _)| old.as_ref().is_none_or(|old| stored.is_named(old)));
             let is_in_full = named(stored).is_some_and(|name| *name != stored.spec.name);
-            let renamed = renamed.map(|(_, new)| new);
+            let renamed = self.new_name(stored);
             let (name, warning) = match (&self.bundle, renamed) {
                 (Some(into), _) => {
                     match Self::name_in_bundle(into, &bundles, &stored.spec, renamed) {

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use mneme_client::blocking::Client;
-use mneme_client::{ClientError, NodeStatus, Refusal};
+use mneme_client::{ClientError, NodeStatus, Refusal, TableState, TableSummary};
 use mneme_host::sort::SharedSort;
 use mneme_proto::capacity::MemoryNeed;
-use mneme_proto::schema::{TableSpec, TierChoice};
+use mneme_proto::schema::{KeyType, TableSpec, TierChoice};
 
 use super::target::Target;
 use crate::capacity::{self, Growth, check_cluster};
 use crate::limits::HEARTBEAT_POLL_INTERVAL;
+use crate::reports::rows_of;
 use crate::snapshots::SnapshotError;
 
 /// Checks that all tables together fit their quotas and the cluster's memory.
@@ -61,26 +62,78 @@ fn check_quotas(client: &Client, targets: &[Target<'_>]) -> Result<(), ClientErr
     (tenants.into_values()).try_for_each(|(table, bytes)| client.check_quota(table, bytes))
 }
 
-/// Checks that the cluster has the nodes and tiers for each new table, whatever its free memory.
-pub(super) fn check_placement(
+/// As [`check_room`] for the new tables of a bundle's version, once the `open` ones are dropped.
+pub(super) fn check_room_instead_of(
     client: &Client,
     snapshot: &str,
     targets: &[Target<'_>],
+    open: &[TableSummary],
 ) -> Result<(), SnapshotError> {
-    let check = |target| match check_new(client, snapshot, target) {
-        Err(error) if matches!(error.refusal(), Some(Refusal::Limit { .. })) => Ok(()),
-        checked => checked,
+    // The catalogue's figures are a heartbeat old.
+    capacity::await_heartbeats(client)?;
+    let mut freed = client.list_tables()?;
+    freed.retain(|table| open.iter().any(|own| own.table == table.table));
+    let (mut freed_bytes, mut freed_quota) = (0, 0);
+    for listed in &freed {
+        let table = client.table_by_id(listed.table)?;
+        let map = table.map();
+        let cost = capacity::quota_cost(&map, map.state != TableState::Mutable);
+        let versions = table.versions()?;
+        let others = Vec::from_iter(versions.previous.iter().chain(&versions.staged));
+        let other_rows = others
+            .iter()
+            .map(|own| cost.rows_of_version(&map.spec, own));
+        let ids = match map.spec.key_type {
+            // The ids take at most the table's memory.
+            KeyType::String => listed.bytes * u64::from(map.options.copies()),
+            _ => 0,
+        };
+        freed_quota += ids + cost.bytes(rows_of(&map.spec.kind, listed.rows));
+        freed_quota += other_rows.sum::<u64>() * cost.row_bytes;
+        freed_bytes += listed.bytes * u64::from(map.options.copies());
+        let copies = others.iter().flat_map(|own| &own.replicas);
+        freed_bytes += copies.map(|copy| copy.region.bytes).sum::<u64>();
+    }
+    for target in targets {
+        match check_new(client, snapshot, target, freed_bytes) {
+            // That check does not count on freed disk space.
+            Err(error) if target.spec.tier == TierChoice::Disk && error.is_lack_of_room() => {
+                let short = |asked: u64, free: u64| asked.saturating_sub(free) > freed_bytes;
+                match error.refusal() {
+                    Some(Refusal::Limit { asked, limit, .. }) if !short(*asked, *limit) => {}
+                    _ => return Err(error),
+                }
+            }
+            checked => checked?,
+        }
+    }
+    let Some(first) = targets.first() else {
+        return Ok(());
     };
-    targets.iter().try_for_each(check)
+    // Only the open version's names have a grant yet.
+    let name = open.first().map(|own| own.spec.full_name());
+    let wanted = targets.iter().map(|own| own.quota_bytes).sum();
+    match client.check_quota(name.as_ref().unwrap_or(&first.name), wanted) {
+        Err(ClientError::Refused(Refusal::OverQuota {
+            asked, used, limit, ..
+        })) if used.saturating_sub(freed_quota).saturating_add(asked) <= limit => {}
+        checked => checked?,
+    }
+    check_together(client, snapshot, targets, freed_bytes)
 }
 
-/// Checks that the cluster has room for a table, if that is new.
-fn check_new(client: &Client, snapshot: &str, target: &Target<'_>) -> Result<(), SnapshotError> {
+/// Checks that the cluster has room for a table, if that is new, once so many bytes are freed.
+fn check_new(
+    client: &Client,
+    snapshot: &str,
+    target: &Target<'_>,
+    freed_bytes: u64,
+) -> Result<(), SnapshotError> {
     if target.existing.is_none() {
         let what = format!("table '{}' of {snapshot}", target.stored.spec.full_name());
         let table = (target.spec.clone(), target.copies);
         let rows = target.stored.rows();
-        check_cluster(client, &what, table, rows, target.is_sealed, 0)?;
+        check_cluster(client, &what, table, rows, target.is_sealed, freed_bytes)?;
     }
     Ok(())
 }
@@ -92,18 +145,27 @@ fn check_memory(
     targets: &[Target<'_>],
 ) -> Result<(), SnapshotError> {
     for target in targets {
-        check_new(client, snapshot, target)?;
+        check_new(client, snapshot, target, 0)?;
     }
     if targets.iter().any(Target::loses_rows) {
         capacity::await_heartbeats(client)?;
     }
+    check_together(client, snapshot, targets, 0)
+}
+
+fn check_together(
+    client: &Client,
+    snapshot: &str,
+    targets: &[Target<'_>],
+    freed_bytes: u64,
+) -> Result<(), SnapshotError> {
     let [first, _, ..] = targets else {
         return Ok(());
     };
     let all = targets.iter().map(Target::bytes);
     let mut needs = vec![MemoryNeed {
         nodes: Vec::new(),
-        bytes: all.fold(0, u64::saturating_add),
+        bytes: all.fold(0, u64::saturating_add).saturating_sub(freed_bytes),
     }];
     let growth = targets.iter().map(|target| &target.growth);
     needs.extend(growth.fold(Growth::default(), Growth::and).needs());

@@ -188,6 +188,7 @@ impl StagedRows<'_> {
                 spec: &self.spec,
                 shape: self.shape,
                 shards: &self.shards,
+                left_out: &[],
             },
             is_verified: false,
         }

@@ -18,7 +18,7 @@ use mneme_proto::table_options::TableOptions;
 use mneme_proto::traffic::Operation;
 use mneme_snapshot::{StoredTable, group_of};
 
-use super::Restore;
+use super::{Restore, fill};
 use crate::bulk::{ForeignSteps, NO_PATH, check_path, elements, quantize_remedy};
 use crate::capacity::{self, Growth};
 use crate::engram::other_rule;
@@ -40,6 +40,10 @@ pub(super) struct Target<'a> {
     pub(super) began: Began,
     /// The tables whose next erasure ends the restore.
     pub(super) erasures: Vec<KnownErasure>,
+    /// The erased keys whose rows are left out, in ascending order.
+    pub(super) left_out: Vec<u64>,
+    /// Whether the user has listed erased keys for it, even if the snapshot has none of them.
+    pub(super) has_list: bool,
     /// The table's new version, once it is loaded on the nodes.
     pub(super) loaded: Option<TableGeneration>,
     /// The report on its sealed version, once that is published or staged.
@@ -142,6 +146,8 @@ impl<'a> Target<'a> {
             existing: None,
             began: Began::default(),
             erasures: Vec::new(),
+            left_out: Vec::new(),
+            has_list: false,
             loaded: None,
             version: None,
             grants: Vec::new(),
@@ -361,6 +367,14 @@ impl<'a> Target<'a> {
         remedy.filter(|_| is_possible)
     }
 
+    /// The rows that it gets.
+    pub(super) fn source(&self) -> fill::Source<'_> {
+        fill::Source {
+            left_out: &self.left_out,
+            ..self.stored.into()
+        }
+    }
+
     /// The origin of its sealed version.
     pub(super) fn origin(&self) -> Origin {
         let mut sources = Source::of_copy(&self.stored.spec, &self.stored.sources);
@@ -469,7 +483,8 @@ impl<'a> Target<'a> {
         client: &Client,
         from: &Snapshots,
     ) -> Result<(), SnapshotError> {
-        let is_sent = from.directory().is_some() || self.rows_only || self.foreign_steps.is_some();
+        let is_changed = self.rows_only || self.foreign_steps.is_some();
+        let is_sent = from.directory().is_some() || is_changed || !self.left_out.is_empty();
         let table = self.existing.as_ref().filter(|_| is_sent);
         let checked = table.map_or(Ok(()), |table| check_path(client, table));
         checked.map_err(|error| SnapshotError::from(error).during(NO_PATH))

@@ -3,8 +3,9 @@
 use std::sync::Mutex;
 
 use mneme_client::blocking::Table;
+use mneme_proto::mix64::shard_of_key;
 use mneme_proto::schema::{TableKind, TableSpec};
-use mneme_snapshot::{Index, read_rows};
+use mneme_snapshot::{Index, Row, read_rows};
 
 use super::fill::{Filler, Source};
 use crate::AdminError;
@@ -23,7 +24,7 @@ pub(crate) struct StoredRows<'a> {
 
 impl VersionRows for StoredRows<'_> {
     fn rows(&self) -> u64 {
-        self.source.shards.iter().map(|shard| shard.rows).sum()
+        self.source.rows()
     }
 
     fn incoming(
@@ -34,11 +35,18 @@ impl VersionRows for StoredRows<'_> {
     ) -> Result<Incoming, AdminError> {
         let Self { filler, source, .. } = self;
         let is_checked = self.is_verified && source.spec.schema.is_stored_like(&to.schema);
-        let counts = match to.kind {
+        let mut counts = match to.kind {
             _ if reads_all && !is_checked => filler.survey(*source, to, true, progress)?,
             TableKind::Hashed => filler.rows_per_shard(*source, to, progress)?,
             TableKind::Dense { .. } => Vec::new(),
         };
+        for key in source
+            .left_out
+            .iter()
+            .filter(|_| to.kind == TableKind::Hashed)
+        {
+            counts[shard_of_key(*key, to.shards) as usize] -= 1;
+        }
         let ids = source.shards.iter().map(|shard| shard.id_bytes).sum();
         let rows = self.rows();
         Ok(Incoming {
@@ -57,7 +65,7 @@ impl VersionRows for StoredRows<'_> {
         let Self { filler, source, .. } = self;
         let origin = format!("table '{}' of the snapshot", source.spec.full_name());
         let converter = Converter::between(&source.spec.schema, &table.spec().schema, origin);
-        if filler.snapshots.directory().is_none() {
+        if filler.nodes_can_read(*source) {
             let (generation, nodes) = (load.loader.generation(), load.loader.nodes());
             let found = filler.read_at_nodes(*source, table, generation, None, &nodes, progress)?;
             load.has_source_digest = converter.is_some();
@@ -66,6 +74,18 @@ impl VersionRows for StoredRows<'_> {
             return Ok(());
         }
         load.convert_by(converter);
+        if source.spec.kind != TableKind::Hashed {
+            let record = &source.spec.default_row()[..];
+            let default_row = |&key: &u64| Row {
+                key,
+                record,
+                id: None,
+            };
+            for keys in bulk::batch_ranges(source.left_out.len(), record.len()) {
+                let mut rows = Vec::from_iter(source.left_out[keys].iter().map(default_row));
+                bulk::gather_for_version(source.spec, &mut rows, &mut |batch| load.put(batch))?;
+            }
+        }
         let load = Mutex::new(load);
         Ok(filler.read_here(*source, progress, |_, rows| {
             let mut load = load.lock().expect("no thread panics");

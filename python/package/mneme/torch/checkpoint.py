@@ -33,7 +33,7 @@ from mneme.torch.lookup import Source
 from mneme.torch.modules import dense_only, dense_state_dict, table_modules
 from mneme.torch.pushes import Pusher, unfinished
 from mneme.torch.ranks import Ranks, together
-from mneme.torch.restoring import Saved
+from mneme.torch.restoring import Erased, Saved
 from mneme.torch.wrappers import embeddings, plain_name, unwrapped
 
 MANIFEST = "checkpoint.pt"
@@ -87,10 +87,10 @@ def save_tables(model: torch.nn.Module, folder: pathlib.Path) -> None:
         _save(model, folder, {}, lambda _: None, None, None)
 
 
-def load_tables(model: torch.nn.Module, folder: pathlib.Path) -> None:
+def load_tables(model: torch.nn.Module, folder: pathlib.Path, erased: Erased) -> None:
     """Loads what `save_tables` wrote. A model without mutable tables needs no such folder."""
     if folder.exists():
-        load(model, folder)
+        load(model, folder, erased_keys=erased.keys, allow_erased=erased.is_allowed)
     elif places.sources(model):
         raise FileError(
             f"{folder} with the checkpoint's tables is missing: copy it there too, "
@@ -199,7 +199,7 @@ def _write(
         os.close(descriptor)
     for rows, entry in _attached(model, saved["tables"]).items():
         if rows.reload and rows.reload[1] == rows.version:  # the earlier snapshot may go
-            _saved(model, folder, saved, False).allow_reload(rows, entry)
+            _saved(model, folder, saved, Erased()).allow_reload(rows, entry)
     if earlier is not None and not earlier["repository"]:
         _delete(client, folder / TABLES, earlier["snapshot"])
 
@@ -210,14 +210,14 @@ def _attached(model: torch.nn.Module, entries: Any) -> dict[Rows, places.Entry]:
     return {rows: entries[place] for rows, place in at if place in entries}
 
 
-def _saved(model: torch.nn.Module, folder: pathlib.Path, saved: Any, refuse_erased: bool) -> Saved:
+def _saved(model: torch.nn.Module, folder: pathlib.Path, saved: Any, erased: Erased) -> Saved:
     """The snapshot that the contents of a `checkpoint.pt` name."""
     if (client := _client(model)) is None:
         raise InvalidError(f"rank 0 cannot load {folder}: give its model a mutable table too")
     users: list[Any] = [*places.attached(model).values(), *places.sources(model).values()]
     has_read = any(own.is_in_use for own in users)
     place = saved["repository"] or folder.absolute() / TABLES
-    return Saved(client, folder, place, saved["snapshot"], has_read, refuse_erased)
+    return Saved(client, folder, place, saved["snapshot"], has_read, erased)
 
 
 def _dense(model: torch.nn.Module) -> dict[str, Any]:
@@ -277,6 +277,8 @@ def load(
     strict: bool = True,
     refuse_erased: bool = False,
     process_group: Any = None,
+    erased_keys: Any = None,
+    allow_erased: bool = False,
 ) -> dict[str, Any]:
     """Loads what `save` wrote. It replaces all rows and optimizer state of the model's tables.
 
@@ -292,8 +294,13 @@ def load(
     Each object in `state` gets its `load_state_dict`. Returns all saved state by name. All ranks
     must call it and see the folder. The snapshot is verified before the first row is replaced.
     Another job that trains these tables then raises `TableStateError` when it steps, saves or
-    publishes. A checkpoint that is older than an erasure of one of its tables causes a warning, and
-    with `refuse_erased` a `TableStateError`.
+    publishes.
+
+    A checkpoint that is older than an erasure of one of its tables raises `TableStateError` before
+    any change, unless `erased_keys` lists all keys or string ids that were erased from that table.
+    Their rows are left out. It maps the names of the model's tables to keys, or is the keys of the
+    only table, or a function that returns either. `allow_erased` brings the rows back, with a
+    warning, unless `refuse_erased` overrides it.
     """
     if not (tables or parameters or state):
         raise ValueError("tables=False and parameters=False leave nothing to load: drop one")
@@ -321,12 +328,9 @@ def load(
         names = _new_names(folder, found, sources)
         if tables:
             _warn_of_unloaded(model, saved)
-    if refuse_erased:
-        of_ranks = ranks.gather(names) if ranks else [names]
-        with together(ranks, "the checkpoint"):
-            every = {old: new for own in of_ranks for old, new in own.items()}
-            if every and not (ranks and ranks.rank):
-                _saved(model, folder, saved, refuse_erased).check_not_erased(every)
+    erased = Erased(erased_keys if tables else None, allow_erased and not refuse_erased)
+    if tables:
+        erased = _check_not_erased(model, folder, saved, names, ranks, erased)
     with together(ranks, "the checkpoint"):
         _load_process(model, folder, saved, state or {}, ranks, strict, tables, parameters)
         _load_entries(model, folder, saved, found)
@@ -338,7 +342,7 @@ def load(
         if tables and (ranks is None or ranks.rank == 0):
             by_rank = [names for names, _ in told]
             if wanted := _names_to_restore(model, folder, saved, by_rank, strict):
-                snapshot = _saved(model, folder, saved, refuse_erased)
+                snapshot = _saved(model, folder, saved, erased)
                 rows_only = snapshot.restore(wanted, _attached(model, found), rows_only)
     rows_only = ranks.gather(rows_only)[0] if ranks else rows_only
     for place in found if rows_only else ():
@@ -346,7 +350,7 @@ def load(
     for rows, entry in _attached(model, found).items():
         rows.reopen()
         rows.note_loaded("rows" if rows_only else "snapshot")
-        _saved(model, folder, saved, refuse_erased).allow_reload(rows, entry)
+        _saved(model, folder, saved, erased).allow_reload(rows, entry)
     restorer = _client(model) if found else None
     for source in (sources[place] for place in found):
         if (ranks and ranks.rank) or source.table._client is not restorer:
@@ -354,6 +358,31 @@ def load(
     for own in (state or {}).values() if tables else ():
         bind_loaded(own)
     return dict(saved["state"])
+
+
+def _check_not_erased(
+    model: torch.nn.Module,
+    folder: pathlib.Path,
+    saved: Any,
+    names: dict[str, str],
+    ranks: Ranks | None,
+    erased: Erased,
+) -> Erased:
+    """Raises if the load would undo an erasure. Returns `erased` with its keys listed."""
+    own = names, [source.table.name for source in places.sources(model).values()]
+    of_ranks = ranks.gather(own) if ranks else [own]
+    with together(ranks, "the checkpoint"):
+        erased = erased.listed()
+        known = sorted({name.rpartition("/")[2] for _, tables in of_ranks for name in tables})
+        for name in erased.keys:
+            if name is None and len(known) == 1 or name and name.rpartition("/")[2] in known:
+                continue
+            fault = f"names '{name}'" if name else "needs the table of its keys"
+            raise InvalidError(f"erased_keys {fault}: name one of the model's tables, {known}")
+        every = {old: new for own, _ in of_ranks for old, new in own.items()}
+        if every and not (ranks and ranks.rank):
+            _saved(model, folder, saved, erased).check_not_erased(every)
+    return erased
 
 
 def _warn_of_unloaded(model: torch.nn.Module, saved: Any) -> None:

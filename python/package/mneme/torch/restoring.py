@@ -6,13 +6,16 @@ import contextlib
 import dataclasses
 import functools
 import warnings
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 import torch
 
+from mneme import files
 from mneme.client import Client
 from mneme.errors import InvalidError, MnemeError
+from mneme.torch import places
 from mneme.torch.attached.stores import Rows
 from mneme.torch.gradients import Keys
 from mneme.torch.places import Entry
@@ -22,6 +25,50 @@ _DROP_IT = ": drop it, or restore with"
 
 #: The settings in which a table may differ if only its rows are loaded.
 _OF_TRAINING = ("optimizer", "initializer", "rounding", "master copy")
+
+
+@dataclasses.dataclass(frozen=True)
+class Erased:
+    """What a load does if its checkpoint is older than an erasure. See `mneme.torch.load`."""
+
+    keys: Any = None
+    is_allowed: bool = False
+
+    def listed(self) -> Erased:
+        """The same with the keys as they are now, by the names of their tables."""
+        keys = self.keys() if callable(self.keys) else self.keys
+        return Erased(files.keys_by_table(keys), self.is_allowed)
+
+    def of_each(self, models: Sequence[torch.nn.Module]) -> list[Erased]:
+        """Leaves each model the keys that do not belong to another's table."""
+        listed = self.listed().keys
+        owned = [
+            {own.table.name.rpartition("/")[2] for own in places.sources(model).values()}
+            for model in models
+        ]
+        every = set[str]().union(*owned)
+        if None in listed and len(every) > 1:
+            raise InvalidError(f"erased_keys needs the table of its keys: name one of {every}")
+        shares = []
+        for own in owned:
+            others = every - own
+            keys = {
+                name: keys
+                for name, keys in listed.items()
+                if own and (name or "").rpartition("/")[2] not in others
+            }
+            shares.append(Erased(keys, self.is_allowed))
+        return shares
+
+    def options(self, names: dict[str, str]) -> dict[str, Any]:
+        """The options of a restore that gives tables these new names."""
+        restored = {None, *(own.rpartition("/")[2] for own in names.values())}
+        keys = {
+            name: own
+            for name, own in (self.keys or {}).items()
+            if (name and name.rpartition("/")[2]) in restored
+        }
+        return {"erased_keys": keys, "hash_ids": True, "allow_erased": self.is_allowed}
 
 
 @dataclasses.dataclass
@@ -34,13 +81,15 @@ class Saved:
     snapshot: str
     #: Whether the model has looked up rows, so that the tables' reader may be this process.
     has_read: bool = False
-    refuse_erased: bool = False
+    erased: Erased = Erased()
 
     def check_not_erased(self, names: dict[str, str]) -> None:
         """Raises what `restore` would because of an erasure. Changes nothing."""
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            self._try(names, rows_only=True, dry_run=True)
+        snapshots = self.client.snapshots(self.place)
+        snapshots._checks_erasures = True
+        snapshots.restore(
+            self.snapshot, tables=[*names], rename=names, **self.erased.options(names)
+        )
 
     def restore(self, names: dict[str, str], attached: dict[Rows, Entry], rows_only: bool) -> bool:
         """Restores tables under new names. Returns whether their state was left out."""
@@ -72,10 +121,10 @@ class Saved:
             _put_back(rows, found[rows.name.rpartition("/")[2]], keys, values)
         return rows_only
 
-    def _try(self, names: dict[str, str], rows_only: bool, dry_run: bool = False) -> Any:
+    def _try(self, names: dict[str, str], rows_only: bool) -> Any:
         """The number of rows that each table has got, or how one differs from the saved one."""
         options: dict[str, Any] = {"tables": list(names), "rename": names, "rows_only": rows_only}
-        options |= {"refuse_erased": self.refuse_erased, "dry_run": dry_run}
+        options |= self.erased.options(names)
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", ".* is longer than the snapshot")
             if self.has_read:
@@ -93,12 +142,14 @@ class Saved:
 
     def allow_reload(self, rows: Rows, entry: Entry) -> None:
         """Notes that a table holds this snapshot, so that it can still get another optimizer."""
-        rows.reload = functools.partial(self._reload, rows, entry), rows.version
+        erased_ms = rows.table()._erased_ms() if self.erased.keys else 0
+        rows.reload = functools.partial(self._reload, rows, entry, erased_ms), rows.version
 
-    def _reload(self, rows: Rows, entry: Entry) -> None:
+    def _reload(self, rows: Rows, entry: Entry, erased_ms: int) -> None:
         self.client.snapshots(self.place).verify(self.snapshot)
-        if self.refuse_erased:
-            self.check_not_erased({entry["name"]: rows.name})
+        if self.erased.keys and rows.table()._erased_ms() != erased_ms:
+            self.erased = Erased(None, self.erased.is_allowed)  # the list lacks the newest keys
+        self.check_not_erased({entry["name"]: rows.name})
         keys, values = _beyond(rows, entry)
         rows.create_again(optimizer=None, options=None)
         found = self._try({entry["name"]: rows.name}, rows_only=True)
