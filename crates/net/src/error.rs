@@ -141,7 +141,7 @@ pub fn unanswered(addr: impl fmt::Display) -> String {
             .is_ok_and(|at: SocketAddr| at.ip().is_loopback())
     };
     let rest = if addr.split(',').all(is_loopback) {
-        "; start `mneme dev` or the server again, with the same --data"
+        "; start `mneme dev` or the server again, with the same --data, unless it is only paused"
     } else {
         ", or a firewall drops UDP between here and there"
     };
