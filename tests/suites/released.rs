@@ -149,6 +149,8 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
             }
         }
         _ if then == now => {}
+        // An erasure of 0.7.0 also warned of a copy that has none of the keys.
+        _ if at.ends_with(": table erase users --keys 2.warnings") => {}
         _ if is_memory
             && now
                 .as_u64()
