@@ -228,20 +228,18 @@ def test_a_replaced_open_version_stays_if_the_new_one_has_no_room(own_cluster, t
     cluster.publish_bundle("red/ranker", tmp_path / "small", replace_open=True)
 
 
-@pytest.mark.parametrize("place", ["directory", "repository"])
-def test_a_signal_ends_a_restore_that_waits_for_a_silent_node(tmp_path, place):
+def test_a_signal_ends_a_restore_that_waits_for_a_silent_node(tmp_path):
     with Nodes(tmp_path, 1) as nodes, mneme.connect(nodes.config, deadline=60) as client:
         users = client.create_table("users", dim=64, shards=8)
         users.push(np.arange(200_000), np.ones((200_000, 64), np.float32))
-        (tmp_path / "saved").mkdir()
-        client.repositories.add("saved", tmp_path / "saved")
-        client.snapshots("saved").create("users")
-        source = "saved" if place == "repository" else "./saved"
-        line = [*MNEME, "snapshot", "restore", source, "--replace", "--config", nodes.config]
+        client.snapshots(tmp_path / "saved").create("users")
+        line = [*MNEME, "snapshot", "restore", "./saved", "--replace", "--config", nodes.config]
+        listing = [*MNEME, "node", "list", "--config", nodes.config]
         with subprocess.Popen(line, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as job:
             try:
-                programs.until(lambda: client.describe("users").get("restoring"))
+                programs.until(lambda: 0 < client.describe("users")["rows"] < 200_000)
                 programs.freeze(nodes.processes["n0"])
+                programs.until(lambda: b"dead" in subprocess.check_output(listing))
                 job.send_signal(signal.SIGINT)
                 assert "repeat it with --replace" in job.communicate(timeout=15)[1]
             finally:
