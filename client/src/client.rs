@@ -20,7 +20,9 @@ use crate::cluster::{ClusterLinks, done, unexpected};
 use crate::config::ClientConfig;
 use crate::create_options::CreateOptions;
 use crate::error::ClientError;
-use crate::limits::{LAST_REPORT_WITHIN, LONG_WORK_MAX, PROGRESS_POLL_INTERVAL, made_within};
+use crate::limits::{
+    LAST_REPORT_WITHIN, LONG_WORK_MAX, PROGRESS_POLL_INTERVAL, SAVE_FACTOR, made_within,
+};
 use crate::options::ChangeReport;
 use crate::push::PushOrder;
 use crate::row_cache::CacheStats;
@@ -279,16 +281,30 @@ impl Client {
     /// As [`Client::reset_table`]. Unless `restore_id` is 0, the same step marks the table as
     /// incomplete, which needs cluster version 5.
     #[blocking(hidden)]
-    #[tracing::instrument(name = "reset_table", level = "debug", skip_all, fields(table = name))]
     pub(crate) async fn reset_and_mark(
         &self,
         name: &str,
         restore_id: u64,
     ) -> Result<Table, ClientError> {
+        self.reset_and_keep(name, restore_id, None).await
+    }
+
+    /// As `reset_and_mark`. With `kept_bytes`, their size, the nodes first write the table's rows
+    /// to disk, for a rollback while it is incomplete. That needs cluster version 6.
+    #[blocking(hidden)]
+    #[tracing::instrument(name = "reset_table", level = "debug", skip_all, fields(table = name))]
+    pub(crate) async fn reset_and_keep(
+        &self,
+        name: &str,
+        restore_id: u64,
+        kept_bytes: Option<u64>,
+    ) -> Result<Table, ClientError> {
         let request = CatalogueRequest::ResetTable {
             table: self.named(name),
             restore_id,
+            keeps_rows: kept_bytes.is_some(),
         };
+        let saving = kept_bytes.map_or(Duration::ZERO, |bytes| SAVE_FACTOR * made_within(bytes));
         let reset = |deadline| async move {
             let served = async {
                 let map = self.0.cluster.ask_map(request, deadline).await?;
@@ -306,10 +322,12 @@ impl Client {
             Ok(table) if table.spec().kind != TableKind::Hashed => tokio::select! {
                 biased;
                 table = reset(clock::now() + LONG_WORK_MAX) => table,
-                error = self.until_stalled(&table) => Err(error),
+                error = self.until_stalled(&table, saving) => Err(error),
             },
             // The reset's own refusal names the grant that it needs.
-            Ok(_) | Err(ClientError::Refused(_)) => reset(self.0.cluster.deadline(None)).await,
+            Ok(_) | Err(ClientError::Refused(_)) => {
+                reset(self.0.cluster.deadline(None) + saving).await
+            }
             Err(error) => Err(error),
         }
     }
@@ -340,10 +358,12 @@ impl Client {
         error
     }
 
-    /// Returns when the nodes have filled no rows of `table` for the time that a creation may take.
-    async fn until_stalled(&self, table: &Table) -> ClientError {
+    /// Returns when the nodes have filled no rows of `table` for the time that a creation may take,
+    /// and the time for `saving` its old rows.
+    async fn until_stalled(&self, table: &Table, saving: Duration) -> ClientError {
         let patience = self.config().deadline.max(2 * PROGRESS_POLL_INTERVAL)
-            + initialization_time(&table.spec());
+            + initialization_time(&table.spec())
+            + saving;
         let mut progress = 0;
         let mut since = clock::now();
         while clock::since(since) < patience {

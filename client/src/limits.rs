@@ -27,6 +27,9 @@ pub const fn made_within(bytes: u64) -> Duration {
     Duration::from_secs(bytes / MADE_BYTES_PER_S)
 }
 
+/// Nodes get this multiple of [`made_within`] to write mutable rows to disk, or to read them back.
+pub(crate) const SAVE_FACTOR: u32 = 4;
+
 /// Nodes get this multiple of [`made_within`] to create a cache. A cache often takes most of a
 /// node's memory, which the kernel must first reclaim from the page cache.
 pub(crate) const CACHE_CREATION_FACTOR: u32 = 4;

@@ -82,6 +82,8 @@ pub(crate) type ResetMark = Tag<40, 5>;
 pub(crate) type PairQos = Tag<41>;
 pub(crate) type NodeIsFull = Tag<42>;
 pub(crate) type ReplacedMark = Tag<43, 5>;
+pub(crate) type ResetKeepsRows = Tag<56, 6>;
+pub(crate) type Kept = Tag<57, 6>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";

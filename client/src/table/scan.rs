@@ -44,6 +44,8 @@ pub struct Scan {
     keys_only: bool,
     /// The rows in bad blocks that were passed over; `None` if such a block is an error.
     lost_rows: Option<u64>,
+    /// The table's last reset after the first step.
+    reset_at: Option<u64>,
 }
 
 /// One shard of one version of a table, which any process can scan: see [`Table::partitions`].
@@ -111,6 +113,7 @@ impl Table {
             min_count: 0,
             keys_only: false,
             lost_rows: None,
+            reset_at: None,
         }
     }
 
@@ -300,6 +303,7 @@ impl Scan {
             } else {
                 self.step(shard, rows_max).instrument(span).await?
             };
+            self.check_not_reset()?;
             match found.next {
                 Some(cursor) => self.cursor = cursor,
                 None => {
@@ -329,6 +333,19 @@ impl Scan {
             Ok(scan.next(rows_max).await?.map(|rows| (rows, scan)))
         };
         stream::try_unfold(self, step).boxed()
+    }
+
+    /// Refuses to continue in mutable rows that have replaced those of the earlier steps.
+    fn check_not_reset(&mut self) -> Result<(), Refusal> {
+        let now = self.table.cached().router().reset_at;
+        if self.generation.0 != 0 || *self.reset_at.get_or_insert(now) == now {
+            return Ok(());
+        }
+        let what = format!("table '{}'", self.router.spec.full_name());
+        Err(Refusal::conflict(
+            what,
+            "it was reset while it was read: try again",
+        ))
     }
 
     /// The rows that one step asks for, if the caller takes `rows_max`.

@@ -202,7 +202,9 @@ impl Table {
         }
         if previous.is_none() && self.map().previous.0 == 0 {
             let replaced = self.replaced_rows(deadline).await;
-            if let Some(rows @ 1..) = replaced.map_err(without_version)? {
+            let replaced = replaced.map_err(without_version)?;
+            let is_importing = self.map().options.kept.is_some();
+            if let Some(rows) = replaced.filter(|rows| *rows > 0 || is_importing) {
                 self.restore_mutable(rows, deadline).await?;
                 return Ok(TableGeneration(0));
             }

@@ -1,5 +1,5 @@
-//! The mutable table that a sealed version replaced. Its nodes keep its rows and optimizer state on
-//! disk until a rollback restores them or they are released.
+//! The mutable table that a sealed version replaced, or that an import is replacing. Its nodes keep
+//! its rows and optimizer state on disk until a rollback restores them or they are released.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use mneme_proto::table_options::ReplacedShard;
 use super::copies::{Participant, Participants};
 use crate::cluster::done;
 use crate::error::ClientError;
-use crate::limits::{REPLACED_POLL_INTERVAL, made_within};
+use crate::limits::{REPLACED_POLL_INTERVAL, SAVE_FACTOR, made_within};
 use crate::maps;
 use crate::maps::patience::Patience;
 use crate::table::Table;
@@ -26,6 +26,8 @@ impl Table {
     /// The published version becomes a staged one, which [`Table::publish`] brings back. A version
     /// before it is released. Push sessions of the mutable table have ended. Needs the grant
     /// `admin`.
+    ///
+    /// A mutable table that an import with `replace` has left incomplete gets its earlier rows back.
     ///
     /// # Errors
     /// [`Refusal::TableState`] if the rows were released or a shard of them is missing, and
@@ -56,7 +58,8 @@ impl Table {
 
     /// Waits until the nodes have saved the replaced mutable table to disk, and returns its row
     /// count. Returns `None` if no such table is kept.
-    pub(super) async fn replaced_rows(
+    #[blocking(hidden)]
+    pub(crate) async fn replaced_rows(
         &self,
         deadline: Option<Duration>,
     ) -> Result<Option<u64>, ClientError> {
@@ -64,11 +67,16 @@ impl Table {
         let patience = &Patience::new(self.cluster(), deadline, Duration::ZERO);
         cached.fetch(patience.until()).await?;
         let router = cached.router();
-        if self.map().options.replaced.is_none() {
+        let map = self.map();
+        let mut copies = router.live_copies();
+        if map.options.kept.is_some() {
+            // A node that has lost the import's rows in a restart still has its files.
+            copies = router.copies_by_node(|node, _| !node.dead);
+        } else if map.options.replaced.is_none() {
             return Ok(None);
         }
         let table = self.id();
-        let nodes = Participants::new(cached, router.live_copies());
+        let nodes = Participants::new(cached, copies);
         let request = |_: &Participant| NodeRequest::Replaced { table };
         let written = async {
             loop {
@@ -128,7 +136,7 @@ impl Table {
         let spec = self.spec();
         let bytes = rows.saturating_mul(u64::from(spec.row_bytes() + spec.state_bytes()));
         // The nodes read all rows, and write them again as checkpoints.
-        let patience = &Patience::new(self.cluster(), deadline, 4 * made_within(bytes));
+        let patience = &Patience::new(self.cluster(), deadline, SAVE_FACTOR * made_within(bytes));
         let table = TableRef::Id(self.id());
         cached
             .ask(CatalogueRequest::RestoreMutable { table }, patience.until())

@@ -53,7 +53,11 @@ impl Table {
         let table = router.table;
         let nodes = Participants::new(self.cached(), router.live_copies());
         let request = NodeRequest::SealShards { table, generation };
-        let sealed = self.seal_on(&nodes, &request, patience).await;
+        // An import may have emptied the table since the first check.
+        let sealed = match router.check_restored() {
+            Ok(()) => self.seal_on(&nodes, &request, patience).await,
+            Err(incomplete) => Err(incomplete.into()),
+        };
         let (published, forget) = match sealed {
             Ok(answers) => {
                 let replicas = sealed_of(answers)?;

@@ -328,7 +328,15 @@ impl<'a> Planner<'a> {
 
     /// Why no copy of the shard can leave its node at present.
     fn obstacle(&self, shard: Shard<'a>) -> Option<String> {
-        self.new_version(shard).or_else(|| self.lacks_source(shard))
+        // A move would leave behind the rows that are kept for a rollback.
+        let import = shard.table.options.kept.as_ref().map(|_| {
+            let name = shard.table.spec.full_name();
+            format!(
+                "an import is replacing its rows: finish it, or run `mneme table rollback {name}`"
+            )
+        });
+        let obstacle = import.or_else(|| self.new_version(shard));
+        obstacle.or_else(|| self.lacks_source(shard))
     }
 }
 

@@ -470,7 +470,11 @@ impl LeaderView<'_> {
         use CatalogueRequest as Ask;
         Ok(match request {
             Ask::DropTable { table } => Command::DropTable { table },
-            Ask::ResetTable { table, restore_id } => self.reset_command(table, restore_id)?,
+            Ask::ResetTable {
+                table,
+                restore_id,
+                keeps_rows,
+            } => self.reset_command(table, restore_id, keeps_rows)?,
             Ask::BeginLoad { table, stand_ins } => {
                 check_loadable(self.state, &table)?;
                 let stand_ins = if stand_ins {

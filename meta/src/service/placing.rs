@@ -121,6 +121,7 @@ impl Member {
         let name = (spec.tenant.clone(), spec.name.clone());
         let copies = options.copies();
         options.replaced = None;
+        options.kept = None;
         options.was_replicated = false;
         options.version_notes.clear();
         options.filled_from = None;
@@ -350,6 +351,7 @@ impl LeaderView<'_> {
         &self,
         table: TableRef,
         restore_id: u64,
+        keeps_rows: bool,
     ) -> Result<Command, Refusal> {
         let all: Choose = |_, table| (0..table.spec.shards).map(ShardIndex).collect();
         let moves = self.new_members(&table, all)?.unwrap_or_default();
@@ -357,6 +359,7 @@ impl LeaderView<'_> {
             table,
             moves,
             restore_id,
+            keeps_rows,
         })
     }
 

@@ -124,6 +124,12 @@ pub enum Command {
             skip_serializing_if = "mneme_proto::since::omits::<8, _>"
         )]
         restore_id: u64,
+        /// Whether the nodes keep the rows of a whole table for as long as it is marked.
+        #[serde(
+            deserialize_with = "mneme_proto::since::version::<9, _, _>",
+            skip_serializing_if = "mneme_proto::since::omits::<9, _>"
+        )]
+        keeps_rows: bool,
     },
     /// Allocates a table generation to load, or to seal into.
     BeginLoad {

@@ -193,7 +193,8 @@ impl State {
                 table,
                 moves,
                 restore_id,
-            } => self.reset_table(&table, &moves, restore_id),
+                keeps_rows,
+            } => self.reset_table(&table, &moves, restore_id, keeps_rows),
             Command::BeginLoad { table, stand_ins } => self.begin_load(&table, &stand_ins),
             Command::Publish {
                 table,
@@ -340,6 +341,9 @@ impl State {
         self.nodes.count_replicas(table, -1);
         change(table);
         table.forget_notes_of_ended_versions();
+        if !(table.options.restoring && table.takes_pushes()) {
+            table.options.kept = None;
+        }
         if table.loads.is_empty() {
             let sets = table.shards.iter_mut().map(|shard| &mut shard.replicas);
             sets.for_each(|set| set.retain(|replica| !replica.stand_in));

@@ -2,14 +2,18 @@
 //!
 //! Publishing leaves the ids of the mutable copies in the replica sets. Each node keeps the rows of
 //! its copy under that id for as long as `TableOptions::replaced` is set.
+//!
+//! An import that empties a table gives its copies new ids, so `TableOptions::kept` has the old
+//! ones. A rollback lists those again, and the nodes read the rows from their files in the same way.
 
 use mneme_proto::control::{Change, TableRef};
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{CopyId, Epoch, TableId};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::table_options::KeptRows;
 
 use crate::state::State;
 use crate::state::command::Outcome;
-use crate::state::record::{MUTABLE, ReplicaRecord, TableRecord, Vacancy};
+use crate::state::record::{MUTABLE, ReplicaRecord, ShardRecord, TableRecord, Vacancy};
 
 impl State {
     /// Makes the table mutable again under new epochs. The published version becomes a staged one,
@@ -17,6 +21,9 @@ impl State {
     /// on dead nodes from sets that have others.
     pub(super) fn restore_mutable(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
+        if let Some(kept) = &record.options.kept {
+            return self.restore_kept(record.id, KeptRows::clone(kept));
+        }
         let Some(replaced) = record.options.replaced else {
             return Err(record.wrong_state("it has no mutable rows to go back to"));
         };
@@ -47,6 +54,50 @@ impl State {
         Ok(self.table_outcome(id))
     }
 
+    /// Gives an incomplete table its earlier rows back. Only the live copies that had them stay in
+    /// their sets. It counts as a reset, so the import cannot go on.
+    fn restore_kept(&mut self, id: TableId, kept: KeptRows) -> Result<Outcome, Refusal> {
+        let record = &self.tables[id];
+        record.check_unprotected("rolled back", true)?;
+        let mut shards = Vec::new();
+        for (index, (set, copies)) in record.shards.iter().zip(&kept.copies).enumerate() {
+            let restored = |now: &ReplicaRecord| {
+                let (node, copy) = *copies.iter().find(|(node, _)| *node == now.node)?;
+                let replica = ReplicaRecord::with_rows(node, now.incarnation, CopyId(copy.0));
+                (!self.is_dead(node)).then_some(replica)
+            };
+            let replicas = Vec::from_iter(set.members().filter_map(restored));
+            let Some(first) = replicas.first() else {
+                return Err(record.wrong_state(&format!(
+                    "no live node has the earlier rows of shard {index}: start the nodes that \
+                     `mneme status` names, or import again"
+                )));
+            };
+            // No lease needs to end first, because nobody reads an incomplete table (I-3).
+            let loses_primary = record.is_replicated() && !set.is_led_by(first.node);
+            shards.push(ShardRecord {
+                epoch: Epoch(set.epoch.0 + 1),
+                vacancy: set.vacancy.or(loses_primary.then(Vacancy::default)),
+                replicas,
+            });
+        }
+        let revision = self.advance().0;
+        self.reshape(id, |record| {
+            record.shards = shards;
+            record.made = true;
+            record.loads.clear();
+            record.changes.removed.clear();
+            let options = &mut record.options;
+            options.reset_at = revision.max(options.reset_at + 1);
+            (options.restoring, options.restore_id) = (false, 0);
+            options.row_seed = kept.row_seed;
+            options.filled_from = kept.filled_from;
+            options.signed_keys = kept.signed_keys;
+            options.columns = kept.columns;
+        });
+        Ok(self.table_outcome(id))
+    }
+
     pub(super) fn release_mutable(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         if record.options.replaced.is_some() {
@@ -64,6 +115,21 @@ impl State {
 }
 
 impl TableRecord {
+    /// What a rollback needs of a whole mutable table that is about to be emptied.
+    pub(super) fn rows_to_keep(&self) -> KeptRows {
+        let copies = |set: &ShardRecord| {
+            let whole = set.members().filter(|copy| !copy.gone);
+            whole.map(|copy| (copy.node, Epoch(copy.copy.0))).collect()
+        };
+        KeptRows {
+            copies: self.shards.iter().map(copies).collect(),
+            row_seed: self.options.row_seed,
+            filled_from: self.options.filled_from,
+            signed_keys: self.options.signed_keys,
+            columns: self.options.columns.clone(),
+        }
+    }
+
     fn unseal(&mut self) {
         self.options.replaced = None;
         self.forget_previous();

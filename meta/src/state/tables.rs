@@ -181,12 +181,14 @@ impl State {
     /// Empties a table by starting a new epoch, which makes nodes recreate the shards and fences
     /// pushes meant for the old rows. A table that is being created is left alone: it is already
     /// empty, and a retried reset must not make its nodes start over. The replica sets of a
-    /// replicated table lose their copies on dead nodes, and are filled from `moves`.
+    /// replicated table lose their copies on dead nodes, and are filled from `moves`. Rows that
+    /// are kept for a rollback outlast further resets, if those mark the table too.
     pub(super) fn reset_table(
         &mut self,
         table: &TableRef,
         moves: &[Move],
         restore_id: u64,
+        keeps_rows: bool,
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         record.check_unprotected("emptied", record.options.restoring || restore_id != 0)?;
@@ -200,10 +202,12 @@ impl State {
         let mark = |record: &mut TableRecord| {
             if restore_id != 0 {
                 (record.options.restoring, record.options.restore_id) = (true, restore_id);
+            } else {
+                record.options.kept = None;
             }
         };
         if record.state() == TableState::Creating {
-            if restore_id != 0 {
+            if restore_id != 0 || record.options.kept.is_some() {
                 self.advance();
                 self.reshape(id, mark);
             }
@@ -215,6 +219,9 @@ impl State {
         let is_noted = self.upkeep.version >= CLUSTER_VERSION_FIFTH;
         let revision = self.revision.0;
         self.reshape(id, |record| {
+            if keeps_rows && record.state() == TableState::Mutable && !record.options.restoring {
+                record.options.kept = Some(record.rows_to_keep().into());
+            }
             record.reset(sets);
             if is_noted {
                 let options = &mut record.options;

@@ -311,6 +311,7 @@ fn only_the_primary_of_the_epoch_removes_copies() {
         table,
         moves,
         restore_id: 0,
+        keeps_rows: false,
     });
     assert_eq!((set.members(), set.primary()), (vec![0, 3, 1], Some(0)));
 }

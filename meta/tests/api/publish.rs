@@ -297,6 +297,7 @@ fn only_the_last_command_that_has_marked_a_table_completes_it() {
             table,
             moves,
             restore_id,
+            keeps_rows: false,
         });
     }
     assert!(cluster.map(table).options.restoring);

@@ -102,6 +102,7 @@ async fn a_repeated_request_reveals_nothing_new() {
     let reset = CatalogueRequest::ResetTable {
         table: named("t"),
         restore_id: 0,
+        keeps_rows: false,
     };
     let answer = ann.ask(2, reset.clone()).await;
     assert_matches!(answer, CatalogueResponse::Map(_));

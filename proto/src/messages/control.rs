@@ -215,6 +215,10 @@ pub enum CatalogueRequest {
         /// Unless it is 0, the table also gets the option `restoring`, with this `restore_id`.
         #[rkyv(with = crate::tags::ResetMark)]
         restore_id: u64,
+        /// Whether the nodes keep a whole table's rows on disk until that mark is cleared, so that
+        /// `RestoreMutable` can undo the reset.
+        #[rkyv(with = crate::tags::ResetKeepsRows)]
+        keeps_rows: bool,
     },
     /// Allocate a table generation for a load or a seal. With `stand_ins`, each shard of a dead
     /// node also gets a substitute replica on a live node, which the map lists last and marks as

@@ -333,8 +333,9 @@ impl Refusal {
             state: "being restored or imported, or that was interrupted".into(),
             remedy: format!(
                 "wait if it is still running; otherwise repeat the restore or import with \
-                 --replace, or accept its rows with `mneme table set {} --opt restoring=false`",
-                spec.full_name()
+                 --replace, undo an import's --replace with `mneme table rollback {name}`, or \
+                 accept its rows with `mneme table set {name} --opt restoring=false`",
+                name = spec.full_name()
             ),
         }
     }

@@ -12,7 +12,7 @@ use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::ids::{TableGeneration, TableId};
+use crate::ids::{Epoch, NodeId, ShardIndex, TableGeneration, TableId};
 use crate::limits::{COLUMN_NAMES_BYTES_MAX, REPLICAS_MAX};
 use crate::publish::{Source, VersionNote};
 use crate::refusal::Refusal;
@@ -141,6 +141,11 @@ pub struct TableOptions {
     #[rkyv(with = crate::tags::ResetAt)]
     #[serde(default, with = "crate::tags::ResetAt")]
     pub reset_at: u64,
+    /// While it is `restoring`: the rows that it had before, if its nodes keep them. Only the
+    /// catalogue sets it.
+    #[rkyv(with = crate::tags::Kept)]
+    #[serde(default, with = "crate::tags::Kept")]
+    pub kept: Option<Box<KeptRows>>,
     #[cfg(test)]
     #[rkyv(with = crate::tags::tests::AddedOption)]
     #[serde(default, with = "crate::tags::tests::AddedOption")]
@@ -400,7 +405,32 @@ pub struct ReplacedTable {
     pub was_marked: bool,
 }
 
-/// What a node has of one shard of a [`ReplacedTable`].
+/// The rows and optimizer state of a table that an import has emptied. Its nodes keep them on disk
+/// until the import is complete, or a rollback restores them.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct KeptRows {
+    /// For each shard, the nodes that had a copy, each with the copy's id.
+    pub copies: Vec<Vec<(NodeId, Epoch)>>,
+    /// The table's [`TableOptions::row_seed`], which an import may change.
+    pub row_seed: Option<RowSeed>,
+    /// The table's [`TableOptions::filled_from`].
+    pub filled_from: Option<(RowSeed, Option<u64>)>,
+    /// The table's [`TableOptions::signed_keys`].
+    pub signed_keys: bool,
+    /// The table's [`TableOptions::columns`].
+    pub columns: Vec<String>,
+}
+
+impl KeptRows {
+    /// Whether the copy of a shard with this id is among them.
+    #[must_use]
+    pub fn has(&self, shard: ShardIndex, copy: Epoch) -> bool {
+        let copies = self.copies.get(shard.0 as usize);
+        copies.is_some_and(|copies| copies.iter().any(|(_, own)| *own == copy))
+    }
+}
+
+/// What a node has of one shard of a [`ReplacedTable`], or of [`KeptRows`].
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum ReplacedShard {
     /// The shard can be restored, with this many rows. A shard that took no push has none.

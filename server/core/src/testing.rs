@@ -157,6 +157,7 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
         lacks_copies: false,
         revision: 0.into(),
         published_ms: 0,
+        completed_ms: 0,
         lapsed_ms: Arc::new(u64::MAX.into()),
         copies: 1,
         is_moving: false,

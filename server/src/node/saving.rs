@@ -55,8 +55,10 @@ impl Saver {
             let state = held.copies.state(shard);
             let is_removed = matches!(state, State::Removed(_));
             let rows = Arc::clone(state.closed().expect("only closed copies are due"));
+            let is_kept = held.keeps_copy(shard, rows.began);
             drop(held);
-            let written = job.run(self.write(table, shard, rows, is_removed)).await;
+            let write = self.write(table, shard, rows, is_removed, is_kept);
+            let written = job.run(write).await;
             let mut held = self.held.lock(table).await;
             block_in_place(|| match written {
                 Ok(Some(file)) if job.is_cancelled() && held.copies.file(shard) != Some(file) => {
@@ -79,12 +81,15 @@ impl Saver {
         Ok(())
     }
 
+    /// A copy that never took a push needs no file, because its record says so. One that `is_kept`
+    /// during an import loses its record to the new copy.
     async fn write(
         &self,
         table: TableId,
         shard: ShardIndex,
         rows: Rows,
         is_removed: bool,
+        is_kept: bool,
     ) -> Result<Option<ReplacedFile>, Refusal> {
         let mut failures = self.failures.lock().await;
         // Pushes that were ordered before a publish may be acknowledged, so the file needs them.
@@ -94,7 +99,8 @@ impl Saver {
                 flush.wait().await?;
             }
             rows.commit();
-            block_in_place(|| self.storage.write_replaced(table, shard, &rows))
+            let write = || block_in_place(|| self.storage.write_replaced(table, shard, &rows));
+            (is_kept || rows.has_changed()).then(write).transpose()
         };
         let written = written.await;
         match &written {

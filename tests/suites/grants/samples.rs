@@ -120,7 +120,7 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
     CatalogueRequest::DropTable { .. } => CatalogueRequest::DropTable { table: of.table.clone() },
     CatalogueRequest::ResetTable { .. } => CatalogueRequest::ResetTable {
         table: of.table.clone(),
-        restore_id: 0,
+        restore_id: 0, keeps_rows: false,
     },
     CatalogueRequest::BeginLoad { .. } => CatalogueRequest::BeginLoad {
         table: of.table.clone(),

@@ -97,6 +97,7 @@ fn commands_of_tables() -> Vec<Command> {
         create(options),
         Command::ResetTable {
             restore_id: 0,
+            keeps_rows: false,
             table: table(),
             moves: moves(),
         },

@@ -175,6 +175,7 @@ fn commands() -> Vec<Command> {
         Command::DropTable { table: table() },
         Command::ResetTable {
             restore_id: 0,
+            keeps_rows: false,
             table: table(),
             moves: vec![],
         },

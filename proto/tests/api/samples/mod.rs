@@ -323,6 +323,7 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
         CatalogueRequest::DropTable { table: by_name() },
         CatalogueRequest::ResetTable {
             restore_id: 0,
+            keeps_rows: false,
             table: TableRef::Id(TABLE),
         },
         CatalogueRequest::BeginLoad {

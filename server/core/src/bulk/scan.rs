@@ -32,6 +32,7 @@ pub struct Page {
 impl Page {
     /// Reads the page, and returns it with the next cursor.
     pub fn read(self, table: &Table, moment: Moment) -> Result<NodeResponse, Refusal> {
+        table.check_restored()?;
         let Self { shard, cursor, .. } = self;
         let rules = &*table.rules;
         let state_bytes = if self.with_state && !table.is_sealed() {

@@ -104,6 +104,7 @@ impl Lane {
             let (rows, log_index, clock) = match table.current_source(generation, shard)? {
                 Source::Sealed(sealed) => (sealed.rows(), LogIndex(0), AgeClock::default()),
                 Source::Mutable(mutable) => {
+                    table.check_restored()?;
                     let mut core = mutable.core();
                     core.commit(&mut Work::default());
                     if !core.is_serving() || core.is_replaced() {

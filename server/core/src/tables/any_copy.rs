@@ -28,7 +28,9 @@ impl Table {
         let listed_ms = moment
             .renewed_ms
             .min(self.lapsed_ms.load(Ordering::Relaxed));
-        let current_ms = listed_ms.min(copy.current_until_ms());
+        // A backup that has yet to apply the last rows of an import has only a part of the table.
+        let applied_ms = Some(copy.current_until_ms()).filter(|ms| *ms > self.completed_ms)?;
+        let current_ms = listed_ms.min(applied_ms);
         // Like a lease, the bound ends a tenth early, because clocks drift.
         (current_ms > 0 && moment.now_ms < current_ms + bound_ms / 10 * 9).then_some(copy)
     }

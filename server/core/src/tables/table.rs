@@ -213,6 +213,8 @@ pub struct Table {
     pub revision: Revision,
     /// When this node first heard that `generation` is published.
     pub published_ms: u64,
+    /// When this node last heard that a restore or an import has completed the table, or 0.
+    pub completed_ms: u64,
     /// When the node's lease was last renewed before it expired; `u64::MAX` if it has not expired
     /// since this map was fetched.
     pub lapsed_ms: Arc<AtomicU64>,

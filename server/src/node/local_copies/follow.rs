@@ -254,6 +254,11 @@ impl LocalCopies {
             .as_ref()
             .filter(|table| table.generation == map.generation);
         let published_ms = unchanged.map_or_else(now_ms, |table| table.published_ms);
+        let completed_ms = match &before {
+            Some(table) if table.rules.is_restoring => now_ms(),
+            Some(table) => table.completed_ms,
+            None => 0,
+        };
         let rules = match before {
             Some(table)
                 if *table.spec == map.spec && table.rules.are_those_of(&map.spec, &map.options) =>
@@ -276,6 +281,7 @@ impl LocalCopies {
             previous: map.previous,
             revision: map.revision,
             published_ms,
+            completed_ms,
             lapsed_ms: Arc::new(u64::MAX.into()),
             is_lost: map.state == TableState::Lost,
             is_replicated: map.options.is_replicated(),

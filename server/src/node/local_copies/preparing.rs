@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
+use mneme_memory::plan::mutable_stride;
 use mneme_net::background::boxed;
 use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::TableMap;
@@ -148,9 +149,18 @@ impl LocalCopies {
                 storage.wait_for_memory(table, bytes).await
             }
         }
-        let held = self.held.lock(table.id).await;
-        let maker = storage.shard_maker(table).by_record(&held.pools);
+        let mut held = self.held.lock(table.id).await;
         let copy = |at: ShardIndex| (at, table.places[at.0 as usize].began);
+        let file = |at: &ShardIndex| held.copies.file_of(*at, copy(*at).1);
+        let saved_rows: u64 = shards.iter().filter_map(file).map(|file| file.rows).sum();
+        if saved_rows > 0 && rules.dense.is_none() {
+            // Rows from files may need the memory of an import that was rolled back.
+            drop(held);
+            let stride = mutable_stride(rules.row_bytes as u32) + rules.state_bytes as u64;
+            storage.wait_for_memory(table, saved_rows * stride).await;
+            held = self.held.lock(table.id).await;
+        }
+        let maker = storage.shard_maker(table).by_record(&held.pools);
         let with_file = |(at, copy)| (at, copy, held.copies.file_of(at, copy));
         let copies = Vec::from_iter(shards.into_iter().map(copy).map(with_file));
         drop(held);

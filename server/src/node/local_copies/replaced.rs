@@ -1,4 +1,5 @@
-//! Tells clients whether a rollback would find the mutable table that a sealed version replaced.
+//! Tells clients whether a rollback would find the mutable rows that a version or an import has
+//! replaced.
 
 use mneme_host::blocking::block_in_place;
 use mneme_memory::StringIds;
@@ -24,7 +25,8 @@ impl LocalCopies {
         table: &Table,
         held: &mut HeldTable,
     ) -> Result<(), Refusal> {
-        if !held.copies.files().keys().any(|at| table.owns(*at)) || held.keeps_replaced() {
+        let are_kept = held.keeps_replaced() || held.kept().is_some();
+        if !held.copies.files().keys().any(|at| table.owns(*at)) || are_kept {
             return Ok(());
         }
         if table.is_replicated && held.copies.journals().next().is_some() {
@@ -39,6 +41,13 @@ impl LocalCopies {
     pub(crate) async fn describe_replaced(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         let table = self.refresh(table).await?;
         let held = self.held.lock(table.id).await;
+        if held.kept().is_some() {
+            // They need no more memory than they had, because the new rows are dropped first.
+            let state = |(index, _)| (index, state_of_kept(&held, index));
+            return Ok(NodeResponse::Replaced(
+                table.own_shards().map(state).collect(),
+            ));
+        }
         let mut shards: Vec<_> = table
             .own_shards()
             .map(|(index, local)| (index, state_of(&held, index, local.began)))
@@ -136,5 +145,14 @@ pub(crate) fn state_of(held: &HeldTable, index: ShardIndex, began: Epoch) -> Rep
         (None, Some(file), _) => ReplacedShard::Kept(file.rows),
         (None, None, Some(record)) if !record.touched => ReplacedShard::Kept(0),
         (None, None, _) => ReplacedShard::Missing("its node has no file of it".into()),
+    }
+}
+
+/// As [`state_of`], for the earlier rows of a table that an import is replacing.
+fn state_of_kept(held: &HeldTable, index: ShardIndex) -> ReplacedShard {
+    match held.copies.file(index) {
+        _ if held.has_unsaved_kept(index) => ReplacedShard::Writing,
+        Some(file) if held.keeps_copy(index, file.began) => ReplacedShard::Kept(file.rows),
+        _ => ReplacedShard::Missing("its node has no file of it".into()),
     }
 }

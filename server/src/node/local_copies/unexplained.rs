@@ -24,6 +24,7 @@ pub(super) fn loses_rows(map: &TableMap, table: &Table, held: &HeldTable) -> boo
         (is_rebuilt || map.live_copies(set).next().is_none()) && !is_kept(local)
     };
     let has_mutable = table.is_mutable() || map.options.replaced.is_some();
+    let kept = map.options.kept.as_ref();
     let copies = &held.copies;
     let journals = copies.records().iter().filter(|(_, r)| r.journal.is_some());
     let journals = journals.map(|(shard, record)| (shard, record.began));
@@ -31,6 +32,7 @@ pub(super) fn loses_rows(map: &TableMap, table: &Table, held: &HeldTable) -> boo
     let loses_mutable = journals.chain(files).any(|(shard, began)| {
         is_lost(shard, &|local| {
             local.mine && has_mutable && local.began == began
+                || local.mine && kept.is_some_and(|kept| kept.has(*shard, began))
                 || local
                     .kept
                     .is_some_and(|kept| kept == began || copies.succeeds(*shard, kept))

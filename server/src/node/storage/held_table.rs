@@ -10,12 +10,13 @@ use mneme_proto::ids::{Epoch, Revision, ShardId, ShardIndex, TableGeneration, Ta
 use mneme_proto::map::TableMap;
 use mneme_proto::records::{RememberedTable, TableRecord};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::table_options::KeptRows;
 use tokio::task::AbortHandle;
 
 use super::copies::{Copies, State};
 use super::sealed::Versions;
 use crate::log::Log;
-use crate::node::directory::StoredTable;
+use crate::node::directory::{ReplacedFile, StoredTable};
 use crate::pools::PoolRecord;
 use crate::tables::Table;
 
@@ -119,7 +120,11 @@ impl HeldTable {
         let sealed = self.versions.shards();
         let sealed = sealed
             .map(|(generation, at, digest)| (at, HeldContents::Sealed { generation, digest }));
-        let is_removed = |(shard, _): &(&ShardIndex, _)| self.copies.record(**shard).is_none();
+        // These are the files of removed copies, and of those that an import is replacing.
+        let is_removed = |(shard, file): &(&ShardIndex, &ReplacedFile)| {
+            let record = self.copies.record(**shard);
+            record.is_none_or(|own| own.began != file.began && self.keeps_copy(**shard, file.began))
+        };
         let removed = self.copies.files().iter().filter(is_removed);
         let removed =
             removed.map(|(shard, file)| (*shard, HeldContents::Rows { began: file.began }));
@@ -131,6 +136,27 @@ impl HeldTable {
         self.record
             .as_ref()
             .is_some_and(|record| record.options.replaced.is_some())
+    }
+
+    /// The earlier rows of a table that an import is replacing.
+    pub(crate) fn kept(&self) -> Option<&KeptRows> {
+        self.record.as_ref()?.options.kept.as_deref()
+    }
+
+    /// Whether the copy of a shard with this id is among [`HeldTable::kept`].
+    pub(crate) fn keeps_copy(&self, shard: ShardIndex, copy: Epoch) -> bool {
+        self.kept().is_some_and(|kept| kept.has(shard, copy))
+    }
+
+    /// Whether a shard's copy is to be kept, and is still in memory or in its journal.
+    pub(crate) fn has_unsaved_kept(&self, shard: ShardIndex) -> bool {
+        match self.copies.state(shard) {
+            State::Recovering => {
+                let record = self.copies.record(shard);
+                record.is_some_and(|record| self.keeps_copy(shard, record.began))
+            }
+            state => (state.loaded()).is_some_and(|rows| self.keeps_copy(shard, rows.began)),
+        }
     }
 
     /// The table's record and intact contents, for rebuilding a lost catalogue.

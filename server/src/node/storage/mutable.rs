@@ -57,7 +57,10 @@ impl Storage {
         for (index, local) in table.own_shards() {
             let copy = local.began;
             let is_lost = local.lost;
-            let wanted = if table.is_mutable() {
+            let wanted = if held.has_unsaved_kept(index) {
+                // The new copy is made once this one is in its file.
+                Wanted::Replaced
+            } else if table.is_mutable() {
                 Wanted::Listed { copy, is_lost }
             } else if held.keeps_replaced() {
                 Wanted::Replaced

@@ -1,4 +1,4 @@
-//! The files of saved copies: of removed ones, and of those that a sealed version replaced.
+//! The files of saved copies: of removed ones, and of those that a version or an import replaced.
 //!
 //! A saved copy releases its memory and its journal in the write-ahead log. A rollback or a
 //! recovery reads the file back. The file is deleted before the restored copy accepts a push, so
@@ -14,16 +14,13 @@ use crate::node::error::internal;
 use crate::tables::{MutableShard, Table};
 
 impl Storage {
-    /// Writes a closed shard to its file. Returns `None` for a shard that never took a push.
+    /// Writes a closed shard to its file.
     pub(crate) fn write_replaced(
         &self,
         table: TableId,
         index: ShardIndex,
         shard: &MutableShard,
-    ) -> Result<Option<ReplacedFile>, Refusal> {
-        if !shard.has_changed() {
-            return Ok(None);
-        }
+    ) -> Result<ReplacedFile, Refusal> {
         let began = shard.began;
         // The file has the uncommitted entries too.
         let core = shard.core();
@@ -33,7 +30,7 @@ impl Storage {
         let folder = self.directory.replaced_folder(table).map_err(internal)?;
         self.log
             .write_standalone(&folder, &file.name(index), shard.primary())?;
-        Ok(Some(file))
+        Ok(file)
     }
 
     /// Notes a shard's new file, or that it has none, and deletes the one before.

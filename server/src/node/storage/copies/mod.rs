@@ -42,8 +42,8 @@ pub(crate) enum State {
     Listed(Rows),
     /// Out of its replica set. It catches up, or is saved to a file.
     Removed(Rows),
-    /// Replaced by a version, or listed again after a removal. It is saved to a file, from which it
-    /// can be made again without its push sessions.
+    /// Replaced by a version or an import, or listed again after a removal. It is saved to a file,
+    /// from which it can be made again without its push sessions.
     Closed(Rows),
 }
 
@@ -57,7 +57,7 @@ pub(crate) enum Wanted {
         kept: Option<Epoch>,
         joiner: Option<Epoch>,
     },
-    /// A version has replaced the mutable rows, which are kept for a rollback.
+    /// A version or an import has replaced the mutable rows, which are kept for a rollback.
     Replaced,
     /// The table has no mutable rows.
     Nothing,
