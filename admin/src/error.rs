@@ -65,7 +65,7 @@ pub enum AdminError {
     /// The caller's progress function stopped the operation.
     #[error(
         "interrupted before all rows were stored: run it again, because a mutable table that it \
-         was filling or replacing may be incomplete; no version was published"
+         was filling may be incomplete; no version was published"
     )]
     Interrupted,
 }

@@ -37,6 +37,18 @@ impl Mark {
         Ok((Self(Some((id, table.map().options.reset_at))), table))
     }
 
+    /// As [`Mark::empty`] with the number `id`, but the nodes keep the table's rows, which take
+    /// `bytes`, for a rollback.
+    pub(crate) fn empty_and_keep(
+        client: &Client,
+        name: &str,
+        id: u64,
+        bytes: u64,
+    ) -> Result<(Self, Table), ClientError> {
+        let table = client.reset_and_keep(name, id, Some(bytes))?;
+        Ok((Self(Some((id, table.map().options.reset_at))), table))
+    }
+
     /// Fails if the cached map shows that another command has taken the table over.
     pub(crate) fn check(self, table: &Table) -> Result<(), Refusal> {
         let map = table.map();
@@ -102,7 +114,7 @@ impl Mark {
     }
 }
 
-/// The warning of a command that empties a hashed table for under half as many rows.
+/// The warning of a restore that empties a hashed table for under half as many rows.
 pub(crate) fn shrink_warning(table: &Table, rows: u64) -> Option<String> {
     let map = table.map();
     if map.options.restoring || map.spec.dense_layout().is_some() {

@@ -160,3 +160,7 @@ pub(crate) const PRUNE_IDLE_MIN: Duration = Duration::from_secs(5);
 
 /// The pulls per second from which a table that is about to be emptied counts as being in use.
 pub(crate) const SERVED_PULLS_PER_S: f64 = 5.0;
+
+/// The disk space that a node needs beside the rows that it keeps during an import: its own
+/// reserve, and a margin for the log.
+pub(crate) const KEPT_DISK_RESERVE_BYTES: u64 = 16 << 20;

@@ -200,7 +200,7 @@ pub use table::scrub::{ScrubReport, ScrubbedNode};
 pub use table::verify::{Verdict, VerifiedCopy, VerifiedShard, VerifyReport};
 pub use versions::PublishReport;
 #[doc(hidden)]
-pub use versions::check_version_rows;
+pub use versions::checks::{RowCounts, VersionChecks, check_version_rows};
 pub use versions::load::{LoadAt, LoadRows, Loader};
 pub use views::View;
 

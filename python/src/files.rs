@@ -31,6 +31,7 @@ pub struct VersionOptions {
     pub quantize: Option<String>,
     pub shards: Option<NonZeroU32>,
     pub min_rows: u64,
+    pub force: bool,
     pub if_version: Option<u64>,
     pub no_publish: bool,
     pub replace_previous: bool,
@@ -46,6 +47,7 @@ macro_rules! with_version {
             .quantize(parsed::<Quantization>($py, "", options.quantize.as_ref())?)
             .shards(options.shards)
             .min_rows(options.min_rows)
+            .force(options.force)
             .if_version(options.if_version)
             .no_publish(options.no_publish)
             .replace_previous(options.replace_previous)

@@ -248,12 +248,14 @@ impl Link {
         py: Python<'_>,
         name: &str,
         min_rows: u64,
+        force: bool,
         if_version: Option<u64>,
         deadline: Option<f64>,
     ) -> PyResult<(u64, Vec<String>)> {
         let deadline = long_deadline(py, deadline)?;
+        let checks = mneme_client::VersionChecks::default().min_rows(min_rows);
         let report = self.call_table(py, name, |table| {
-            table.publish_if(if_version, min_rows, deadline)
+            table.publish_with(if_version, checks.force(force), deadline)
         })?;
         Ok((report.generation.0, report.warnings))
     }

@@ -98,6 +98,7 @@ impl VersionJob {
         receipts: Vec<String>,
         deleted: Keys<'_>,
         meaning: (bool, Vec<String>),
+        force: bool,
     ) -> PyResult<String> {
         let (signed_keys, columns) = meaning;
         let deleted = deleted.into();
@@ -105,6 +106,7 @@ impl VersionJob {
             signed_keys,
             columns,
         });
+        let job = if force { job.force(true) } else { job };
         let receipts = receipts.iter().map(|text| from_json(py, text));
         let receipts: Vec<Receipt> = receipts.collect::<PyResult<_>>()?;
         report_import(py, link, &self.0, |client, check| {

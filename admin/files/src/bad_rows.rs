@@ -4,6 +4,7 @@
 //! A reader keeps a placeholder for each such row. [`RowFile::without_skipped`] then removes the
 //! placeholders, so that no other row changes its id.
 
+use crate::cells::OTHER_MINUS;
 use crate::rows::{Body, Decoder, KeySource, Selection};
 use crate::{FileError, KeysFrom, ReadOptions, RowFile, RowKeys, Spool};
 
@@ -30,7 +31,9 @@ impl BadRows {
     pub fn note(&mut self, row: u64, why: String) -> Result<(), String> {
         if !self.skip {
             let remedy = "; --skip-bad-rows leaves such rows out";
-            return Err(if self.may_skip { why + remedy } else { why });
+            // Skipping would drop all rows with a negative number.
+            let helps = self.may_skip && !why.contains(OTHER_MINUS);
+            return Err(if helps { why + remedy } else { why });
         }
         if self.rows.last() != Some(&row) {
             self.rows.push(row);

@@ -24,6 +24,13 @@ const WRAPPERS: [&str; 7] = [
 /// What spreadsheets write beside a number.
 const UNITS: [char; 6] = ['$', '€', '£', '¥', '₹', '%'];
 
+/// Ends the fault of a negative number in another notation, in a cell or in a list.
+pub(crate) const OTHER_MINUS: &str =
+    "which is no number: save negative numbers with the minus sign '-' in front";
+
+/// What typesetting and some locales write for `-`: the minus sign, dashes and its wide form.
+const MINUS_SIGNS: [char; 5] = ['\u{2212}', '\u{2010}', '\u{2013}', '\u{2014}', '\u{ff0d}'];
+
 pub(crate) fn is_null(cell: &str) -> bool {
     NULLS.contains(&cell)
 }
@@ -37,6 +44,7 @@ pub(crate) fn number(text: &str) -> Result<f32, String> {
         Ok(value) => Ok(value),
         Err(_) if text.is_empty() => Err("has a null (an empty cell)".into()),
         Err(_) if is_null(text) => Err(format!("has a null ('{text}'), which is no number")),
+        Err(_) if has_other_minus(text) => Err(format!("has '{text:.40}', {OTHER_MINUS}")),
         Err(_) => Err(format!("has '{text:.40}', which is no number")),
     }
 }
@@ -66,6 +74,14 @@ fn is_bracketed_number(cell: &str, decimal_mark: char) -> bool {
         || are_digits(fraction)
             && groups.next().is_some_and(are_digits)
             && groups.all(|group| group.len() == 3 && are_digits(group))
+}
+
+/// Whether a cell is a negative number with a typographic minus sign, or with the sign behind it.
+fn has_other_minus(cell: &str) -> bool {
+    let behind = || cell.strip_suffix(MINUS_SIGNS).or(cell.strip_suffix('-'));
+    let is_unsigned = |rest: &str| !rest.starts_with('-') && is_number(rest.trim());
+    behind().is_some_and(is_unsigned)
+        || cell.contains(MINUS_SIGNS) && is_number(&cell.replace(MINUS_SIGNS, "-"))
 }
 
 /// How to write a cell that does not parse, if it is a number in a spreadsheet's notation.

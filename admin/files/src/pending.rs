@@ -75,18 +75,51 @@ impl Pending {
 
     /// Syncs the file, renames it to its final name and syncs the folder.
     pub fn finish(mut self) -> Result<PathBuf, FileError> {
-        let io = FileError::io;
-        self.sync()?;
-        if let Some(link) = &self.unnamed {
-            self.link_or_copy(link).map_err(io(&self.path))?;
+        self.name()?;
+        self.rename()
+    }
+
+    /// Finishes this file of rows and that of their `keys`. The old rows are moved away first and
+    /// the new ones come last, so that no kill leaves rows beside the keys of another export.
+    pub fn finish_with(mut self, mut keys: Self) -> Result<[PathBuf; 2], FileError> {
+        // A full disk shows here, before the folder changes.
+        self.name()?;
+        keys.name()?;
+        let old = self.temporary.with_extension("old");
+        if self.target.is_file() {
+            std::fs::rename(&self.target, &old).map_err(FileError::io(&self.path))?;
         }
-        std::fs::rename(&self.temporary, &self.target).map_err(io(&self.path))?;
+        let renamed = self.sync_folder().and_then(|()| keys.rename());
+        if !keys.finished {
+            // The old keys are still there. Nothing is moved if there were no old rows.
+            let _ = std::fs::rename(&old, &self.target);
+            return Err(renamed.expect_err("a renamed file is finished"));
+        }
+        let _ = std::fs::remove_file(&old);
+        let keys = renamed?;
+        Ok([self.rename()?, keys])
+    }
+
+    /// Syncs the file, and gives it its temporary name.
+    fn name(&self) -> Result<(), FileError> {
+        self.sync()?;
+        match &self.unnamed {
+            Some(link) => self.link_or_copy(link).map_err(FileError::io(&self.path)),
+            None => Ok(()),
+        }
+    }
+
+    fn rename(&mut self) -> Result<PathBuf, FileError> {
+        std::fs::rename(&self.temporary, &self.target).map_err(FileError::io(&self.path))?;
         self.finished = true;
-        let folder = folder_of(&self.target);
-        File::open(folder)
-            .and_then(|folder| folder.sync_all())
-            .map_err(io(folder))?;
+        self.sync_folder()?;
         Ok(self.path.clone())
+    }
+
+    fn sync_folder(&self) -> Result<(), FileError> {
+        let folder = folder_of(&self.target);
+        let synced = File::open(folder).and_then(|folder| folder.sync_all());
+        synced.map_err(FileError::io(folder))
     }
 
     /// Gives an unnamed file its temporary name. Where hard links are denied, as by some security

@@ -399,14 +399,10 @@ impl PositionedWriter {
             }
             self.values.write(end, &zip::end(&members, end))?;
         }
-        let mut done = Vec::new();
-        // Finish the keys first, so that a reader who sees the new rows also finds their keys.
-        if let Some(keys) = self.key_file {
-            done.push(keys.finish()?);
+        match self.key_file {
+            Some(keys) => Ok(self.values.finish_with(keys)?.into()),
+            None => Ok(vec![self.values.finish()?]),
         }
-        done.push(self.values.finish()?);
-        done.reverse();
-        Ok(done)
     }
 }
 

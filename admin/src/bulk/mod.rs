@@ -11,6 +11,7 @@ mod steps;
 mod table;
 
 use mneme_files::{FileError, RowFile, RowKeys, RowWriter, Spool, read_ahead};
+use mneme_proto::schema::RowSchema;
 
 use crate::progress::{OnProgress, report};
 use crate::{AdminError, Progress};
@@ -75,13 +76,20 @@ pub(crate) fn copy(
 }
 
 /// Reads all rows and stores none, to find faults in the source before existing rows are deleted.
-/// The progress stays at 0.
+/// Returns the number of records of `stride` bytes whose rows have a NaN or an infinity. The
+/// progress stays at 0.
 pub(crate) fn check_readable(
     source: &mut dyn RowSource<AdminError>,
+    (schema, stride): (&RowSchema, usize),
     progress: OnProgress<'_>,
-) -> Result<(), AdminError> {
+) -> Result<u64, AdminError> {
     let start = Progress::new(0, source.total_rows());
-    source.send_to(&mut |_| report(progress, start, AdminError::Interrupted))
+    let mut non_finite_rows = 0;
+    source.send_to(&mut |batch| {
+        non_finite_rows += schema.non_finite_rows(&batch.rows, stride);
+        report(progress, start, AdminError::Interrupted)
+    })?;
+    Ok(non_finite_rows)
 }
 
 /// Writes all rows of `source` into a file. `progress` is called after each batch.

@@ -331,7 +331,8 @@ impl Delta {
         let mut rows = MergedRows::plan(client, table, changes, progress)?;
         rows.source_digest = source_digest;
         let target = Target::Existing(table.clone(), began);
-        let version = NewVersion::new(client, &import.name, target, &import.version);
+        let mut version = NewVersion::new(client, &import.name, target, &import.version);
+        version.is_delta = true;
         if import.dry_run {
             version.check_merge(table, &rows)
         } else {

@@ -2,11 +2,13 @@
 //!
 //! [`Import::check`] finds every fault of the file before a row is sent. If storing then fails, a
 //! sealed version stays unpublished, and a table that was created for the import is dropped. A
-//! mutable table that it creates or empties has the option `restoring` until it has all rows.
+//! mutable table that it creates or empties has the option `restoring` until it has all rows. If
+//! that fails, an emptied table gets its earlier rows back.
 
 mod delta;
 mod options;
 mod redis;
+mod replaced;
 mod report;
 mod source;
 mod target;
@@ -16,7 +18,7 @@ use std::panic::resume_unwind;
 use std::sync::mpsc::{self, RecvTimeoutError};
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, TableOptions};
+use mneme_client::{ClientError, Refusal, TableOptions};
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 use mneme_proto::schema::RowSchema;
@@ -27,7 +29,6 @@ pub use report::{Imported, PreviewRow};
 pub use target::find;
 
 use crate::bulk::{Batch, ConvertedRows, Converter, ForeignSteps, RowSource};
-use crate::incomplete::shrink_warning;
 use crate::keyed::padded_ids_warning;
 use crate::limits::INTERRUPT_POLL_INTERVAL;
 use crate::progress::{self, OnProgress};
@@ -36,6 +37,7 @@ use crate::text::in_full;
 use crate::version::{self, Began, Changes, MergedRows, NewVersion, Target, VersionRows};
 use crate::{AdminError, Progress, Removals, bulk};
 use delta::Delta;
+use replaced::Replaced;
 use source::FileRows;
 
 /// An import whose file has been checked. Nothing is stored yet.
@@ -228,7 +230,8 @@ impl CheckedImport<'_> {
     /// # Errors
     /// [`AdminError::Refused`] if the rows do not fit; nothing has changed then. After
     /// [`AdminError::Client`] or [`AdminError::Interrupted`], a mutable table that existed before
-    /// may hold some of the rows. If it was emptied, it is marked as incomplete.
+    /// may hold some of the rows. If it was emptied, it has its earlier rows again, or is marked as
+    /// incomplete until a rollback brings them back.
     pub fn store(
         self,
         progress: &mut dyn FnMut(Progress) -> ControlFlow<()>,
@@ -249,11 +252,9 @@ impl CheckedImport<'_> {
         let mut report = stored.map_err(|error| explain(&read.copies, error))?;
         report.name_for(client);
         if let Err(ClientError::Refused(_)) = version::check_erasures(client, &known) {
-            report.warnings.push(format!(
-                "rows of table '{}' were erased during the import, which may have brought them \
-                 back: erase them again",
-                import.name
-            ));
+            let why = "rows were erased from it during the import, which has stored all its rows \
+                       and may have brought those back: erase them again";
+            return Err(Refusal::conflict(format!("table '{}'", import.name), why).into());
         }
         report
             .warnings
@@ -353,6 +354,7 @@ impl Import {
                 let mut checked = version.check(rows.rows(), None)?;
                 let shape = (&schema, schema.row_bytes() as usize);
                 let non_finite = count_non_finite(&mut rows, shape, |_| Ok(()), progress)?;
+                let non_finite = version.check_values(checked.rows, non_finite)?;
                 let sealing = existing.and_then(|own| sealing_warning(&own.listed));
                 checked
                     .warnings
@@ -380,10 +382,10 @@ impl Import {
         let meaning = source.meaning(self, existing)?;
         if let Some(own) = existing {
             report.warnings.extend(meaning.check(&own.table.map())?);
-            if self.replace {
-                (report.warnings).extend(shrink_warning(&own.table, source.rows()));
-            }
         }
+        let replaced = existing.filter(|_| self.replace);
+        let replaced = replaced.map(|own| Replaced::check(self, client, &own.table, source.rows()));
+        let mut replaced = replaced.transpose()?;
         let schema = source.schema.clone();
         let shape = (&schema, source.file.row_bytes());
         let catches_up = source.file.selection().catches_up;
@@ -392,23 +394,33 @@ impl Import {
         (report.warnings).extend(foreign.as_ref().map(|steps| steps.warning.clone()));
         if self.dry_run {
             let non_finite = count_non_finite(&mut source, shape, |_| Ok(()), progress)?;
-            report.warnings.extend(non_finite);
+            if let Some(replaced) = &mut replaced {
+                replaced.check_values(self, source.rows(), non_finite)?;
+                report.warnings.append(&mut replaced.warnings);
+            } else {
+                report
+                    .warnings
+                    .extend(version::non_finite_warning(non_finite));
+            }
             return Ok(());
         }
         if let Some(found) = listed {
-            target::check_replacement(self, client, found, &mut source, progress)?;
+            let replaced = replaced.as_mut();
+            target::check_replacement(self, client, found, &mut source, replaced, progress)?;
         }
         let name = in_full(client, &self.name);
         let is_marked = listed.is_none_or(|found| target::empties(self, found));
-        let (mark, table) = match target::open(self, client, listed, &source) {
-            Err(AdminError::Client { cause, .. })
+        let kept = replaced.as_ref().filter(|own| own.is_kept());
+        let (mark, table) = match (target::open(self, client, listed, &source, kept), kept) {
+            (Err(error), Some(kept)) => return Err(kept.undo(client, &name, error)),
+            (Err(AdminError::Client { cause, .. }), _)
                 if is_marked
                     && (cause.is_deadline() || matches!(*cause, ClientError::Interrupted)) =>
             {
                 let outcome = format!("table '{name}' may be empty and incomplete, import again");
                 return Err(AdminError::from(*cause).about(outcome));
             }
-            opened => opened?,
+            (opened, _) => opened?,
         };
         let removals = Removals::before_load(&table);
         let stored = target::fits_nodes(self, client, &source, &table)
@@ -426,24 +438,34 @@ impl Import {
                 let assign = bulk::assign_to(&table, settings);
                 let assign = |batch: &Batch<'_>| {
                     mark.check(&table)?;
+                    if let Some(own) = existing {
+                        let now = table.map();
+                        let known = own.began().erasure(now.table);
+                        known.check(&now.spec, &now.options)?;
+                    }
                     match &foreign {
                         Some(steps) => assign(&steps.cleared(batch)),
                         None => assign(batch),
                     }
                 };
-                let warning = count_non_finite(&mut source, shape, assign, progress)?;
+                let non_finite = count_non_finite(&mut source, shape, assign, progress)?;
                 if is_marked {
                     mark.clear(client, &self.name, &table, Vec::new())?;
                 } else {
                     mark.check_now(client, &table)?;
                 }
-                Ok(warning)
+                Ok(non_finite)
             });
         if stored.is_err() && !mark.put_back(client, &self.name) && mark.is_lost(client, &self.name)
         {
-            return Err(mneme_client::Refusal::taken_over(&table.spec()).into());
+            return Err(Refusal::taken_over(&table.spec()).into());
         } else if stored.is_err() && self.create {
             bulk::drop_if_unpublished(client, &self.name, &table, mark);
+        }
+        if let Some(kept) = kept
+            && let Err(error) = stored
+        {
+            return Err(kept.undo_rows(client, &name, error));
         }
         match stored {
             Err(error) if self.replace => {
@@ -455,27 +477,30 @@ impl Import {
                 let outcome = format!("not all rows were stored in table '{name}', import again");
                 return Err(error.about(outcome));
             }
-            stored => report.warnings.extend(stored?),
+            stored => match (stored?, replaced) {
+                (_, Some(replaced)) => report.warnings.extend(replaced.warnings),
+                (rows, None) => report.warnings.extend(version::non_finite_warning(rows)),
+            },
         }
         report.warnings.extend(removals.warnings(&table));
         Ok(())
     }
 }
 
-/// Passes all records of `stride` bytes to `sink`, and returns the warning about NaN in their rows.
+/// Passes all records of `stride` bytes to `sink`, and counts the rows with a NaN or an infinity.
 fn count_non_finite(
     source: &mut dyn RowSource<AdminError>,
     (schema, stride): (&RowSchema, usize),
     sink: impl Fn(&Batch<'_>) -> Result<(), AdminError>,
     progress: OnProgress<'_>,
-) -> Result<Option<String>, AdminError> {
+) -> Result<u64, AdminError> {
     let mut rows = 0;
     let mut count = |batch: &Batch<'_>| {
         rows += schema.non_finite_rows(&batch.rows, stride);
         sink(batch)
     };
     bulk::copy(source, &mut count, progress)?;
-    Ok(version::non_finite_warning(rows))
+    Ok(rows)
 }
 
 /// The warning of a dry run whose sealed version would replace a mutable table.

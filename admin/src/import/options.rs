@@ -111,7 +111,8 @@ impl Import {
         /// Leaves out rows with a null or an unreadable cell, and counts them. No other row changes
         /// its id.
         pub fn skip_bad_rows(bool);
-        /// Empties the mutable table first, once the file and the memory have been checked.
+        /// Replaces all rows of the mutable table, if the file passes the checks of a version. The
+        /// nodes keep the old rows on disk until the import is complete.
         pub fn replace(bool);
         /// Checks everything and stores nothing. The report has the first rows.
         pub fn dry_run(bool);
@@ -199,8 +200,8 @@ impl Import {
             "--no-publish: only versions are published, give --seal"
         } else if version.replace_previous && !self.seal {
             "--replace-previous needs --seal"
-        } else if version.min_rows > 0 && !self.seal {
-            "--min-rows needs --seal"
+        } else if version.min_rows > 0 && !(self.seal || self.replace || self.delta) {
+            "--min-rows needs --seal or --replace"
         } else if version.if_version.is_some() && !self.seal {
             "--if-version needs --seal"
         } else if self.merge && !self.seal {

@@ -13,6 +13,7 @@ use mneme_proto::table_options::{RowSeed, TableOptions};
 use mneme_proto::tenant::split_name;
 
 use super::Import;
+use super::replaced::Replaced;
 use super::source::FileRows;
 use crate::capacity::{self, Incoming, check_cluster};
 use crate::error::{check_not_cache, check_same_tier, table_conflict};
@@ -51,7 +52,7 @@ pub(super) fn fits(
         checked.map_err(|refusal| refusal.of_table(&import.name))?;
     }
     check_same_tier(&table.map(), import.tier)?;
-    if import.replace || import.version.replace_previous {
+    if import.replace || import.version.replace_previous && import.dry_run {
         let checked = bulk::check_path(client, &table);
         checked.map_err(|error| AdminError::from(error).about(bulk::NO_PATH))?;
     }
@@ -99,12 +100,18 @@ pub(super) fn check_replacement(
     client: &Client,
     found: &TableSummary,
     source: &mut FileRows,
+    replaced: Option<&mut Replaced>,
     progress: OnProgress<'_>,
 ) -> Result<(), AdminError> {
     if !empties(import, found) {
         return Ok(());
     }
-    bulk::check_readable(source, progress)?;
+    let schema = source.schema.clone();
+    let shape = (&schema, source.file.row_bytes());
+    let non_finite_rows = bulk::check_readable(source, shape, progress)?;
+    if let Some(replaced) = replaced {
+        replaced.check_values(import, source.rows(), non_finite_rows)?;
+    }
     capacity::await_heartbeats(client)?;
     fits(import, client, Some(found), source)?;
     let start = Progress::new(0, source.rows());
@@ -151,6 +158,7 @@ pub(super) fn open(
     client: &Client,
     existing: Option<&TableSummary>,
     source: &FileRows,
+    replaced: Option<&Replaced>,
 ) -> Result<(Mark, Table), AdminError> {
     Ok(match existing {
         None => {
@@ -173,7 +181,10 @@ pub(super) fn open(
                 let why = "rows were written to it while the file was read: run the import again";
                 return Err(table_conflict(&found.spec, why).into());
             }
-            Mark::empty(client, &import.name)?
+            match replaced {
+                Some(replaced) => replaced.empty(client, &import.name)?,
+                None => Mark::empty(client, &import.name)?,
+            }
         }
         Some(_) => {
             let table = client.table(&import.name)?;

@@ -115,6 +115,22 @@ impl VersionRows for JobRows<'_> {
         self.rows.merged()
     }
 
+    fn is_sent_from_here(&self) -> bool {
+        self.rows.is_sent_from_here()
+    }
+
+    fn non_finite_rows(
+        &mut self,
+        to: &TableSpec,
+        reads_all: bool,
+        progress: OnProgress<'_>,
+    ) -> Result<u64, AdminError> {
+        match self.merged() {
+            Some(_) => self.rows.non_finite_rows(to, reads_all, progress),
+            None => Ok(self.written.iter().map(|own| own.non_finite_rows).sum()),
+        }
+    }
+
     fn incoming(
         &mut self,
         to: &TableSpec,
@@ -132,10 +148,6 @@ impl VersionRows for JobRows<'_> {
     ) -> Result<(), AdminError> {
         self.staging.claim(table, load.loader.generation())?;
         self.rows.fill(table, load, progress)?;
-        if self.merged().is_none() {
-            // Older nodes do not count these rows.
-            load.sums.non_finite_rows = self.written.iter().map(|own| own.non_finite_rows).sum();
-        }
         // No node has seen the rows before their conversion.
         let mut filled = self.written.iter().filter(|own| own.stored.is_some());
         let digest = filled.try_fold(0, |sum, own| Some(own.source_digest?.wrapping_add(sum)));
@@ -399,6 +411,13 @@ impl VersionJob {
         self.commit_with(client, receipts, RowKeys::default(), go_on)
     }
 
+    /// Lets the commit publish a version that the checks refuse: see [`JobOptions::force`]. A job
+    /// that they have refused is still open.
+    pub const fn force(mut self, force: bool) -> Self {
+        self.options.version.force = force;
+        self
+    }
+
     /// Records in the table the metadata that the tasks found in their data frames, unless it is
     /// recorded already.
     #[doc(hidden)]
@@ -549,7 +568,7 @@ impl VersionJob {
         let last = written.iter().map(|own| own.last_key).fold(0, u64::max);
         match &mut spec.kind {
             _ if self.merges() => {}
-            _ if rows == 0 => {
+            TableKind::Dense { .. } if rows == 0 => {
                 return Err(AdminError::Mismatch(format!(
                     "the job has no rows for table '{name}'"
                 )));

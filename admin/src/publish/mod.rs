@@ -274,11 +274,8 @@ impl Publish {
             sources: Source::of_copy(&begun.spec, &begun.options.sources),
             erasures: vec![KnownErasure::of(begun)],
         };
-        let load = |source: &mut dyn VersionRows, progress: OnProgress<'_>| match source.rows() {
-            0 => Err(AdminError::Mismatch(format!(
-                "{origin} has no rows to publish"
-            ))),
-            _ => version.load(source, waits, progress),
+        let load = |source: &mut dyn VersionRows, progress: OnProgress<'_>| {
+            version.load(source, waits, progress)
         };
         let deadline = Some(self.version.deadline());
         let mut loaded = if let Some(repository) = &self.through {

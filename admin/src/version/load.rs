@@ -20,7 +20,8 @@ pub(crate) struct Load {
     spec: Arc<TableSpec>,
     /// Converts the rows of [`Load::put`].
     pub(crate) converter: Option<Converter>,
-    /// What was found in the rows. A source adds what does not pass through [`Load::put`].
+    /// What was found in the rows. The loader counts the NaN of those that pass through
+    /// [`Load::put`], and a source adds the others.
     pub(crate) sums: RowSums,
     /// Whether `sums` has the digest of all rows before their conversion.
     pub(crate) has_source_digest: bool,
@@ -71,14 +72,12 @@ impl Load {
             }
             rows = converter.convert(batch).map_err(AdminError::Mismatch)?.rows;
         }
-        match &batch.keys {
+        Ok(match &batch.keys {
             _ if rows.is_empty() => Ok(()),
-            Keys::Range(ids) => self.loader.put_bytes(LoadAt::Row(ids.start), rows.clone()),
-            Keys::Integers(keys) => self.loader.put_bytes(LoadAt::Keys(keys), rows.clone()),
+            Keys::Range(ids) => self.loader.put_bytes(LoadAt::Row(ids.start), rows),
+            Keys::Integers(keys) => self.loader.put_bytes(LoadAt::Keys(keys), rows),
             Keys::Strings(ids) => self.loader.put_strings(ids, &rows),
-        }?;
-        self.count_non_finite(&rows);
-        Ok(())
+        }?)
     }
 
     pub(super) fn count_non_finite(&mut self, rows: &[u8]) {
@@ -98,15 +97,24 @@ impl VersionRows for ConvertedRows<'_, AdminError> {
         self.source.total_rows()
     }
 
-    fn incoming(
+    fn non_finite_rows(
         &mut self,
         to: &TableSpec,
         reads_all: bool,
         progress: OnProgress<'_>,
-    ) -> Result<Incoming, AdminError> {
-        if reads_all {
-            bulk::check_readable(self, progress)?;
+    ) -> Result<u64, AdminError> {
+        if !reads_all {
+            return Ok(0);
         }
+        bulk::check_readable(self, (&to.schema, to.row_bytes() as usize), progress)
+    }
+
+    fn incoming(
+        &mut self,
+        to: &TableSpec,
+        _: bool,
+        _: OnProgress<'_>,
+    ) -> Result<Incoming, AdminError> {
         Ok(Incoming::of(to, self.rows(), self.source.keys())?)
     }
 

@@ -300,6 +300,8 @@ pub(crate) struct MergedRows<'a> {
     merged: Merged,
     /// The rows with a NaN or an infinity that the nodes copy from the base.
     kept_non_finite: u64,
+    /// Those, and the ones among the changes.
+    pub(super) non_finite_rows: u64,
     errors: Errors,
     /// The digest of the rows from which the new version counts as converted.
     pub(crate) source_digest: Option<u64>,
@@ -345,6 +347,7 @@ impl<'a> MergedRows<'a> {
             gone_non_finite += base.non_finite_among(&keys, &gone)?;
         }
         let mut last_key = 0;
+        let mut new_non_finite = 0;
         let progress = RefCell::new(progress);
         let mut sort = |batch: &Batch<'_>| {
             let positions = base.positions(&batch.keys, *progress.borrow_mut())?;
@@ -373,6 +376,7 @@ impl<'a> MergedRows<'a> {
                 }
             }
             gone_non_finite += base.non_finite_among(&batch.keys, &gone)?;
+            new_non_finite += spec.schema.non_finite_rows(&batch.rows, stride);
             Ok(())
         };
         let shared = &mut |now| progress.borrow_mut()(now);
@@ -393,6 +397,7 @@ impl<'a> MergedRows<'a> {
         }
         let has_ids = spec.key_type == mneme_proto::schema::KeyType::String;
         let errors = changes.rows.converter.map(|own| own.conversion.errors);
+        let kept_non_finite = base.non_finite_rows.saturating_sub(gone_non_finite);
         Ok(Self {
             edits: edits.last_of_each()?,
             added: added.last_of_each()?,
@@ -403,7 +408,8 @@ impl<'a> MergedRows<'a> {
             },
             errors: errors.unwrap_or_default(),
             source_digest: None,
-            kept_non_finite: base.non_finite_rows.saturating_sub(gone_non_finite),
+            kept_non_finite,
+            non_finite_rows: kept_non_finite + new_non_finite,
             added_counts,
             merged,
             base,
@@ -501,6 +507,15 @@ impl VersionRows for MergedRows<'_> {
 
     fn merged(&self) -> Option<Merged> {
         Some(self.merged)
+    }
+
+    fn non_finite_rows(
+        &mut self,
+        _: &TableSpec,
+        _: bool,
+        _: OnProgress<'_>,
+    ) -> Result<u64, AdminError> {
+        Ok(self.non_finite_rows)
     }
 
     fn incoming(

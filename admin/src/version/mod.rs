@@ -12,23 +12,26 @@ mod origin;
 mod report;
 mod switch;
 
+use std::cell::OnceCell;
 use std::time::Instant;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, CreateOptions, Level, check_version_rows};
+use mneme_client::{ClientError, CreateOptions, Level, RowCounts};
+use mneme_proto::bundle::BundleName;
 use mneme_proto::control::SealedReplica;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::TableState;
 use mneme_proto::publish::{Source, Switch, VersionNote, check_published};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
+use mneme_proto::tenant::split_name;
 
 use crate::capacity::{self, Incoming};
 use crate::definition::Meaning;
 use crate::limits::{HEARTBEAT_POLL_INTERVAL, REBUILD_NOTICED_WITHIN};
 use crate::progress::{self, OnProgress};
 use crate::text::in_full;
-use crate::{AdminError, Progress, Quantized};
+use crate::{AdminError, Progress, Quantized, bulk};
 pub(crate) use load::Load;
 pub(crate) use merge::{
     Changes, MergedRows, check_mergeable, check_nothing_staged, no_base_warning,
@@ -46,6 +49,22 @@ pub(crate) trait VersionRows {
     /// The changes, if the rows are those of another version with some changed.
     fn merged(&self) -> Option<Merged> {
         None
+    }
+
+    /// Whether the rows need this client's path to the nodes, and nobody has checked that yet.
+    fn is_sent_from_here(&self) -> bool {
+        true
+    }
+
+    /// The rows with a NaN or an infinity that are known before the load. With `reads_all` a source
+    /// may read all rows to count them.
+    fn non_finite_rows(
+        &mut self,
+        _to: &TableSpec,
+        _reads_all: bool,
+        _progress: OnProgress<'_>,
+    ) -> Result<u64, AdminError> {
+        Ok(0)
     }
 
     /// Counts the rows of each shard of the table `to`. `reads_all` also checks each row.
@@ -96,6 +115,12 @@ pub(crate) struct NewVersion<'a> {
     pub(crate) origin: Origin,
     /// The file that the rows come from, for the error if they do not fit.
     pub(crate) file: Option<String>,
+    /// Whether the rows are those of an earlier version, which was checked when it was published.
+    pub(crate) was_published: bool,
+    /// Whether a merge deletes keys that the user has not named, as a delta does.
+    pub(crate) is_delta: bool,
+    /// The rows that the version replaces.
+    before: OnceCell<RowCounts>,
 }
 
 impl<'a> NewVersion<'a> {
@@ -113,6 +138,9 @@ impl<'a> NewVersion<'a> {
             meaning: Meaning::default(),
             origin: Origin::default(),
             file: None,
+            was_published: false,
+            is_delta: false,
+            before: OnceCell::new(),
         }
     }
 
@@ -138,7 +166,10 @@ impl<'a> NewVersion<'a> {
         }
         capacity::check_version_room(self.client, table, &rows.incoming, replaces, &[])
             .map_err(|error| self.with_quota_remedy(error, table, &rows.incoming))?;
-        self.check(rows.rows(), rows.merged())
+        let mut report = self.check(rows.rows(), rows.merged())?;
+        let non_finite = self.check_values(rows.rows(), rows.non_finite_rows)?;
+        report.warnings.extend(non_finite);
+        Ok(report)
     }
 
     /// The version that must be the published one when this version replaces it.
@@ -157,7 +188,7 @@ impl<'a> NewVersion<'a> {
             staged: self.options.no_publish,
             ..Published::default()
         };
-        let (spec, published, before) = match &self.target {
+        let (spec, published) = match &self.target {
             Target::New(new) => {
                 if let Some(required @ 1..) = self.options.if_version {
                     let what = format!("table '{}'", report.full_name);
@@ -167,27 +198,67 @@ impl<'a> NewVersion<'a> {
                     );
                     return Err(Refusal::conflict(what, why).into());
                 }
-                (new.0.clone(), TableGeneration(0), 0)
+                (new.0.clone(), TableGeneration(0))
             }
             Target::Existing(table, _) => {
                 let map = table.map();
                 report.warnings.extend(self.meaning.check(&map)?);
-                if let Some((rows, is_whole)) = self.mutable_rows(table).filter(|_| !report.staged)
-                {
+                let mutable = self.mutable_rows(table);
+                if let Some((rows, is_whole)) = mutable.filter(|_| !report.staged) {
                     report.replaced_rows = Some(rows);
                     report.replaced_incomplete = !is_whole;
                 }
-                let before = report.replaced_rows.unwrap_or(table.published_rows());
-                (map.spec, map.generation, before)
+                self.before.get_or_init(|| match map.generation.0 {
+                    0 => RowCounts {
+                        rows: mutable.map_or(0, |(rows, _)| rows),
+                        non_finite_rows: 0,
+                    },
+                    _ => table.replaced_by_version(),
+                });
+                (map.spec, map.generation)
             }
         };
         for required in self.required(None).into_iter().chain(self.required(merged)) {
             check_published(&spec, published, required)?;
         }
         report.bytes = rows * u64::from(spec.row_bytes());
-        let shrinks = check_version_rows(&self.name, rows, before, self.options.min_rows)?;
-        report.warnings.extend(shrinks);
+        let checks = self.options.checks();
+        let few_rows = if self.is_exempt() || merged.is_some() && !self.is_delta {
+            checks.exempt_rows(&self.name, rows)?
+        } else {
+            checks.rows(&self.name, rows, self.before().rows)?
+        };
+        report.warnings.extend(few_rows);
         Ok(report)
+    }
+
+    /// Checks the rows with a NaN or an infinity, after [`NewVersion::check`]. Returns a warning.
+    pub(crate) fn check_values(
+        &self,
+        rows: u64,
+        non_finite_rows: u64,
+    ) -> Result<Option<String>, Refusal> {
+        if self.is_exempt() {
+            return Ok(non_finite_warning(non_finite_rows));
+        }
+        let new = RowCounts {
+            rows,
+            non_finite_rows,
+        };
+        (self.options.checks()).values(&self.name, new, self.before())
+    }
+
+    fn before(&self) -> RowCounts {
+        self.before.get().copied().unwrap_or_default()
+    }
+
+    /// Whether any rows are accepted: those of an erasure, and a table's first ones if they come
+    /// back from a backup, or if the commit of their bundle checks them.
+    fn is_exempt(&self) -> bool {
+        let (tenant, name) = split_name(&self.name, &self.client.config().tenant);
+        let is_checked_elsewhere =
+            self.was_published || BundleName::of_table(tenant, name).is_some();
+        self.options.is_erasure || is_checked_elsewhere && self.before().rows == 0
     }
 
     /// Counts the rows of a mutable table. The flag is true if no shard is missing for a rollback.
@@ -300,6 +371,12 @@ impl<'a> NewVersion<'a> {
         let replace_previous = self.options.replace_previous;
         // Check all rows before the previous version is released.
         let reads_all = replace_previous && table.versions()?.previous.is_some();
+        if replace_previous && source.is_sent_from_here() {
+            let checked = bulk::check_path(self.client, table);
+            checked.map_err(|error| AdminError::from(error).about(bulk::NO_PATH))?;
+        }
+        let non_finite_rows = source.non_finite_rows(&table.spec(), reads_all, progress)?;
+        self.check_values(source.rows(), non_finite_rows)?;
         let incoming = source.incoming(&table.spec(), reads_all, progress)?;
         if reads_all && source.merged().is_some() {
             capacity::scrub_if_on_disk(self.client, table)?;
@@ -362,7 +439,8 @@ impl<'a> NewVersion<'a> {
         let errors = load.all_errors();
         report.quantized =
             Quantized::of(&loaded.table.spec().schema, errors).filter(|_| errors.count > 0);
-        let non_finite = non_finite_warning(load.sums.non_finite_rows);
+        load.sums.non_finite_rows += load.loader.non_finite_rows();
+        let non_finite = self.check_values(report.rows, load.sums.non_finite_rows)?;
         report.warnings.extend(non_finite);
         // Anybody may publish a version once it is sealed, so its note comes first.
         let note = VersionNote {

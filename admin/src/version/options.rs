@@ -3,6 +3,7 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use mneme_client::VersionChecks;
 use mneme_proto::quantization::Quantization;
 use mneme_proto::schema::{Dtype, RowSchema};
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,7 @@ pub(crate) struct VersionOptions {
     pub(crate) quantize: Option<Quantization>,
     pub(crate) shards: Option<NonZeroU32>,
     pub(crate) min_rows: u64,
+    pub(crate) force: bool,
     pub(crate) if_version: Option<u64>,
     pub(crate) no_publish: bool,
     pub(crate) replace_previous: bool,
@@ -31,6 +33,11 @@ impl VersionOptions {
     /// The deadline of each step.
     pub(crate) fn deadline(&self) -> Duration {
         self.deadline.unwrap_or(LONG_STEP_DEADLINE)
+    }
+
+    pub(crate) fn checks(&self) -> VersionChecks {
+        let checks = VersionChecks::default().min_rows(self.min_rows);
+        checks.force(self.force)
     }
 
     /// The schema in which a version stores the rows `from` of `origin`, a file or a table.
@@ -64,8 +71,12 @@ macro_rules! version_setters {
         pub fn quantize(impl Into<Option<mneme_proto::quantization::Quantization>>) in $($field).+;
         /// The shards of a new table, a power of two.
         pub fn shards(impl Into<Option<std::num::NonZeroU32>>) in $($field).+;
-        /// Refuses a sealed version with fewer rows, before anything is changed.
+        /// Refuses a version with fewer rows, before anything is changed. By default it needs half
+        /// as many as the table has.
         pub fn min_rows(u64) in $($field).+;
+        /// Accepts a version that fails the [`VersionChecks`](mneme_client::VersionChecks): one
+        /// that is empty, has too few rows, or brings NaN.
+        pub fn force(bool) in $($field).+;
         /// Publishes only if the table has this version at that moment; 0 stands for none.
         pub fn if_version(impl Into<Option<u64>>) in $($field).+;
         /// Only stages the sealed version, for

@@ -41,9 +41,13 @@ pub struct ImportCommand {
         conflicts_with = "tensor"
     )]
     values: Vec<String>,
-    /// Refuse a version with fewer rows.
-    #[arg(long, value_name = "N", requires = "seal")]
+    /// Refuse a version, or a file for --replace, with fewer rows [default: half of the table's].
+    #[arg(long, value_name = "N")]
     min_rows: Option<u64>,
+    /// Accept a version, or a file for --replace, that is empty, has too few rows, or brings NaN or
+    /// infinity. --replace then also runs if the nodes cannot keep the old rows.
+    #[arg(long)]
+    force: bool,
     /// Publish only if the table has this version at that moment; 0 stands for none.
     #[arg(long, value_name = "N", requires = "seal")]
     if_version: Option<u64>,
@@ -67,7 +71,8 @@ pub struct ImportCommand {
     /// Leave out rows with a null or an unreadable cell, and count them.
     #[arg(long)]
     skip_bad_rows: bool,
-    /// Empty the mutable table first, once the file and the memory have been checked.
+    /// Replace all rows of the mutable table. The nodes keep the old ones on disk until the import is
+    /// complete, so a failure or `table rollback` brings them back.
     #[arg(long)]
     replace: bool,
     /// Store nothing; print what would be taken, and the first rows.
@@ -208,10 +213,7 @@ impl From<&ImportArgs> for Import {
 pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
     let interrupt = Interrupt::default();
     let mut settings = session.client_settings()?;
-    // A cancelled publish would leave open whether the version is served.
-    if !command.args.seal && !command.delta {
-        settings.config.shared_interrupt = Some(interrupt.of_waiting_call());
-    }
+    settings.config.shared_interrupt = Some(interrupt.of_waiting_call());
     let client = Client::connect_with_settings(settings)?;
     let mut deleted = RowKeys::default();
     if let Some(path) = &command.delete_keys {
@@ -230,7 +232,8 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
         .if_version(command.if_version)
         .values(&command.values)
         .quantize(command.quantize)
-        .min_rows(command.min_rows.unwrap_or(0))
+        .min_rows(super::version::min_rows(command.min_rows))
+        .force(command.force)
         .skip_bad_rows(command.skip_bad_rows)
         .replace(command.replace)
         .replicas(command.copies.replicas)
@@ -253,7 +256,7 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
         })
     })?;
     client.close();
-    session.print(&imported, || imported.text())
+    session.print_report(&imported, || imported.text())
 }
 
 /// The error of an interrupted import, if the table's state tells what has become of its rows.
@@ -265,8 +268,13 @@ fn interrupted(client: &Client, command: &ImportCommand) -> Option<anyhow::Error
         }
         found => found.ok()?.map(),
     };
+    let name = map.spec.full_name();
     let outcome = if args.seal || map.generation.0 != 0 {
         "serves the same rows as before, because no version was published"
+    } else if map.options.kept.is_some() {
+        &format!(
+            "is incomplete and refuses pulls: `mneme table rollback {name}` brings its rows back"
+        )
     } else if map.options.restoring {
         "is incomplete and refuses pulls: import again with --replace"
     } else if command.replace || command.dry_run {
@@ -274,7 +282,6 @@ fn interrupted(client: &Client, command: &ImportCommand) -> Option<anyhow::Error
     } else {
         "may have some of the file's rows: import again for the others"
     };
-    let name = map.spec.full_name();
     Some(anyhow!(
         "the import was interrupted, and table '{name}' {outcome}"
     ))

@@ -91,6 +91,22 @@ impl Session {
         }
     }
 
+    /// As [`Session::print`], but the warnings among the lines of the text go to stderr.
+    fn print_report(
+        &self,
+        value: &impl Serialize,
+        text: impl FnOnce() -> String,
+    ) -> anyhow::Result<()> {
+        const WARNING: &str = "warning: ";
+        self.print(value, || {
+            let text = text();
+            let warning = |line: &&str| line.starts_with(WARNING);
+            let (warnings, result): (Vec<_>, Vec<_>) = text.split('\n').partition(warning);
+            crate::output::warn(warnings.iter().map(|line| &line[WARNING.len()..]));
+            result.join("\n")
+        })
+    }
+
     /// Returns the tenant in which a client would look up bare table names, without connecting.
     ///
     /// # Errors

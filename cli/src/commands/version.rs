@@ -14,10 +14,18 @@ pub(super) struct VersionArgs {
     /// All versions of a table have the same quantization.
     #[arg(long, value_name = "int8|int4", conflicts_with = "cast")]
     pub(super) quantize: Option<Quantization>,
-    /// Refuse a version with fewer rows.
+    /// Refuse a version with fewer rows [default: half of the table's].
     #[arg(long, value_name = "N")]
     pub(super) min_rows: Option<u64>,
+    /// Accept a version that is empty, has too few rows, or brings NaN or infinity.
+    #[arg(long)]
+    pub(super) force: bool,
     /// Publish only if the table has this version at that moment; 0 stands for none.
     #[arg(long, value_name = "N")]
     pub(super) if_version: Option<u64>,
+}
+
+/// The `min_rows` of `--min-rows`. There 0 stands for the default, and here for any rows.
+pub(super) fn min_rows(given: Option<u64>) -> u64 {
+    given.map_or(0, |rows| rows.max(1))
 }

@@ -2,6 +2,7 @@
 //! until it is published as a whole (I-8), which [`super::seal`] does.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -18,7 +19,7 @@ use mneme_proto::snapshot::SnapshotRequest;
 use mneme_proto::string_ids;
 use tokio::task::JoinSet;
 
-use super::check_version_rows;
+use super::checks::{RowCounts, VersionChecks};
 use super::copies::{Participant, Participants};
 use super::frame::{self, LoadFrame};
 use super::seal::sealed_of;
@@ -66,6 +67,10 @@ pub struct Loader {
     deadline: Option<Duration>,
     /// The rows of the new version.
     rows: u64,
+    /// The rows with a NaN or an infinity among those that were put.
+    non_finite_rows: u64,
+    /// Whether the caller has given the version its note.
+    is_noted: AtomicBool,
     /// The extra time of the steps that process all rows.
     whole: Duration,
     /// The number of rows put so far, per shard. For a hashed shard it is the next row's slot.
@@ -170,6 +175,8 @@ impl Table {
             dense,
             deadline,
             rows: all_rows,
+            non_finite_rows: 0,
+            is_noted: false.into(),
             whole: made_within(all_rows.saturating_mul(row_bytes)),
             put,
             sending: JoinSet::new(),
@@ -232,6 +239,13 @@ impl Loader {
         self.generation
     }
 
+    /// The rows with a NaN or an infinity among those that were put.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn non_finite_rows(&self) -> u64 {
+        self.non_finite_rows
+    }
+
     /// The nodes that make copies of the version.
     #[blocking(hidden)]
     pub(crate) fn nodes(&self) -> Vec<Node> {
@@ -247,7 +261,6 @@ impl Loader {
     ///
     /// # Errors
     /// As `Loader::put_bytes`.
-    #[blocking(uninterrupted)]
     pub async fn put(&mut self, at: LoadAt<'_>, rows: &[u8]) -> Result<(), ClientError> {
         self.put_bytes(at, Bytes::copy_from_slice(rows)).await
     }
@@ -260,7 +273,6 @@ impl Loader {
     /// [`Refusal::Shape`], [`Refusal::RowOutOfRange`], refusals of nodes,
     /// [`ClientError::Unavailable`], of these rows or of earlier ones. The load cannot be finished
     /// after an error.
-    #[blocking(uninterrupted)]
     pub async fn put_bytes(&mut self, at: LoadAt<'_>, rows: Bytes) -> Result<(), ClientError> {
         self.put_with(at, &[], rows).await
     }
@@ -270,7 +282,6 @@ impl Loader {
     ///
     /// # Errors
     /// As [`Loader::put_bytes`].
-    #[blocking(uninterrupted)]
     pub async fn put_strings(
         &mut self,
         ids: &[impl AsRef<str>],
@@ -296,6 +307,7 @@ impl Loader {
             let found = format!("{} B", rows.len());
             return Err(shape_error(found, format!("{row_bytes} B a row")));
         }
+        self.non_finite_rows += self.router.spec.schema.non_finite_rows(&rows, row_bytes);
         let frames = match (at, self.dense) {
             (LoadAt::Row(first), Some(layout)) => self.dense_frames(&layout, first, rows)?,
             (LoadAt::Keys(keys), None) => self.keyed_frames(keys, ids, &rows)?,
@@ -334,7 +346,6 @@ impl Loader {
     /// Has each copy of a shard copy rows of the published version into the load. It returns when
     /// few enough steps are under way for the next call.
     #[doc(hidden)]
-    #[blocking(uninterrupted)]
     pub async fn merge(&mut self, step: MergeStep) -> Result<(), ClientError> {
         let copies = Vec::from_iter(self.nodes.positions(step.shard.0));
         let request = Arc::new(NodeRequest::MergeRows {
@@ -368,6 +379,7 @@ impl Loader {
     #[doc(hidden)]
     #[blocking(uninterrupted)]
     pub async fn note(&self, note: VersionNote, sources: Vec<Source>) -> Result<(), ClientError> {
+        self.is_noted.store(true, Ordering::Relaxed);
         let request = CatalogueRequest::NoteVersion {
             table: self.table.id(),
             generation: self.generation,
@@ -408,10 +420,16 @@ impl Loader {
     ///
     /// # Errors
     /// Refusals of nodes: rows missing, a key twice; [`ClientError::Unavailable`].
-    #[blocking(uninterrupted)]
     pub async fn finish(&mut self) -> Result<&[SealedReplica], ClientError> {
         while !self.sending.is_empty() {
             self.sent().await?;
+        }
+        if self.non_finite_rows > 0 && !self.is_noted.load(Ordering::Relaxed) {
+            let note = VersionNote {
+                non_finite_rows: self.non_finite_rows,
+                ..VersionNote::default()
+            };
+            self.note(note, Vec::new()).await?;
         }
         let table = self.router.table;
         let generation = self.generation;
@@ -435,15 +453,32 @@ impl Loader {
     }
 
     /// Publishes the generation atomically to all readers (I-8). Calls `finish` first if needed.
-    /// It logs a warning if the version has no rows, or fewer than half of those before.
     ///
     /// # Errors
+    /// [`Refusal::Schema`] if it fails the [`VersionChecks`], and is discarded;
     /// [`Refusal::Conflict`] if a replica changed since it was finished.
     #[blocking(uninterrupted)]
-    pub async fn publish(mut self) -> Result<TableGeneration, ClientError> {
+    pub async fn publish(self) -> Result<TableGeneration, ClientError> {
+        self.publish_with(VersionChecks::default()).await
+    }
+
+    /// Like [`Loader::publish`], with other checks. It logs their warnings.
+    ///
+    /// # Errors
+    /// As [`Loader::publish`].
+    #[blocking(uninterrupted)]
+    pub async fn publish_with(
+        mut self,
+        checks: VersionChecks,
+    ) -> Result<TableGeneration, ClientError> {
         self.finish_or_discard().await?;
-        let before = self.table.published_rows();
-        let warning = check_version_rows(&self.table.name(), self.rows, before, 0)?;
+        let warnings = match self.check(checks).await {
+            Ok(warnings) => warnings,
+            Err(refusal) => {
+                self.discard().await;
+                return Err(refusal.into());
+            }
+        };
         let replicas = std::mem::take(&mut self.replicas);
         let published = self
             .table
@@ -456,10 +491,21 @@ impl Loader {
             self.abandon().await;
         }
         published?;
-        if let Some(warning) = warning {
+        for warning in warnings.into_iter().flatten() {
             tracing::warn!("{warning}");
         }
         Ok(generation)
+    }
+
+    async fn check(&self, checks: VersionChecks) -> Result<[Option<String>; 2], Refusal> {
+        let name = self.table.name();
+        let before = self.table.replaced_by_version().await;
+        let new = RowCounts {
+            rows: self.rows,
+            non_finite_rows: self.non_finite_rows,
+        };
+        let few_rows = checks.rows(&name, new.rows, before.rows)?;
+        Ok([few_rows, checks.values(&name, new, before)?])
     }
 
     /// Cancels the load and tells the nodes to discard it.

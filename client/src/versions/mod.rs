@@ -3,6 +3,7 @@
 //! A version is loaded beside the one that is read ([`load`]) or made of a mutable table
 //! ([`seal`]), published by one command of the catalogue, and can be rolled back (I-8).
 
+pub(crate) mod checks;
 mod copies;
 mod erase;
 mod frame;
@@ -18,12 +19,14 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, SealedVersion, TableRef, TableVersions,
 };
 use mneme_proto::ids::TableGeneration;
+use mneme_proto::map::TableState;
 use mneme_proto::publish::Switch;
 use mneme_proto::refusal::Refusal;
 
 use crate::cluster::{done, unexpected};
 use crate::error::ClientError;
 use crate::table::Table;
+use checks::{RowCounts, VersionChecks};
 
 /// The result of [`Table::publish_checked`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,31 +36,6 @@ pub struct PublishReport {
     pub generation: TableGeneration,
     /// What the user should check.
     pub warnings: Vec<String>,
-}
-
-/// Checks the size of a new version of the table `name`, whose published one has `before` rows.
-/// Returns a warning if it has no rows, or fewer than half as many.
-///
-/// # Errors
-/// [`Refusal::Schema`] if it has fewer than `min_rows`.
-pub fn check_version_rows(
-    name: &str,
-    rows: u64,
-    before: u64,
-    min_rows: u64,
-) -> Result<Option<String>, Refusal> {
-    let plural = if rows == 1 { "" } else { "s" };
-    let has = format!("the new version of '{name}' has {rows} row{plural}");
-    if rows < min_rows {
-        let why = format!("{has}, fewer than {min_rows}: nothing was changed");
-        return Err(Refusal::schema("min-rows", why));
-    }
-    let remedy = "check its source; --min-rows refuses such a version";
-    Ok(match before {
-        0 => (rows == 0).then(|| format!("{has}: {remedy}")),
-        _ => (rows < before.div_ceil(2))
-            .then(|| format!("{has}, and the one before has {before}: {remedy}")),
-    })
 }
 
 #[mneme_macros::blocking]
@@ -79,6 +57,23 @@ impl Table {
         let regions =
             sets.filter_map(|set| set.replicas.iter().find_map(|copy| copy.region.as_ref()));
         regions.map(|region| region.rows).sum()
+    }
+
+    /// The rows that a new version would replace: the published ones, or else the mutable ones.
+    #[doc(hidden)]
+    pub async fn replaced_by_version(&self) -> RowCounts {
+        let map = self.map();
+        let note = map.options.version_notes.get(&map.generation);
+        let rows = match map.spec.dense_layout() {
+            _ if map.state == TableState::Loading => 0,
+            Some(layout) => layout.rows(),
+            None if map.generation.0 != 0 => self.published_rows(),
+            None => self.describe().await.map_or(0, |report| report.rows),
+        };
+        RowCounts {
+            rows,
+            non_finite_rows: note.map_or(0, |note| note.non_finite_rows),
+        }
     }
 
     /// The table's sealed generations, as the catalogue knows them now.
@@ -105,7 +100,8 @@ impl Table {
     ///
     /// # Errors
     /// [`Refusal::TableState`] if no version is staged, or if it has no good copy of a shard that
-    /// is served; [`Refusal::Conflict`] if one of its replicas changed.
+    /// is served; [`Refusal::Conflict`] if one of its replicas changed; [`Refusal::Schema`] if it
+    /// fails the [`VersionChecks`], or is older than the published version.
     pub async fn publish(
         &self,
         deadline: Option<Duration>,
@@ -117,11 +113,11 @@ impl Table {
         Ok(report.generation)
     }
 
-    /// Like [`Table::publish`], but returns the warnings instead of logging them: of a version that
-    /// is older than the published one, has no rows, or has fewer than half as many.
+    /// Like [`Table::publish`], but with [`VersionChecks::min_rows`]. It returns the warnings
+    /// instead of logging them.
     ///
     /// # Errors
-    /// As [`Table::publish`]; [`Refusal::Schema`] if the version has fewer than `min_rows` rows.
+    /// As [`Table::publish`].
     pub async fn publish_checked(
         &self,
         min_rows: u64,
@@ -135,11 +131,25 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::publish_checked`]; [`Refusal::Conflict`] if the table has another version.
-    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn publish_if(
         &self,
         if_version: Option<u64>,
         min_rows: u64,
+        deadline: Option<Duration>,
+    ) -> Result<PublishReport, ClientError> {
+        let checks = VersionChecks::default().min_rows(min_rows);
+        self.publish_with(if_version, checks, deadline).await
+    }
+
+    /// Like [`Table::publish_if`], with all options of the checks.
+    ///
+    /// # Errors
+    /// As [`Table::publish_if`].
+    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
+    pub async fn publish_with(
+        &self,
+        if_version: Option<u64>,
+        checks: VersionChecks,
         deadline: Option<Duration>,
     ) -> Result<PublishReport, ClientError> {
         let until = self.cluster().deadline(deadline);
@@ -148,16 +158,8 @@ impl Table {
             self.refused("it has no version to publish: stage one (`import --seal --no-publish`)")
         })?;
         let generation = newest.generation;
-        let published = self.cached().fetch(until).await?.generation;
-        let name = self.name();
-        let warning = check_version_rows(&name, newest.rows(), self.published_rows(), min_rows)?;
-        let mut warnings = Vec::from_iter(warning);
-        if generation < published {
-            warnings.push(format!(
-                "version {generation} is older than version {published}, which it has replaced: \
-                 `mneme table rollback {name}` goes back"
-            ));
-        }
+        self.cached().fetch(until).await?;
+        let warnings = self.check_staged(&newest, checks).await?;
         match if_version {
             None => {
                 self.publish_replicas(generation, newest.replicas, until)
@@ -179,6 +181,38 @@ impl Table {
             generation,
             warnings,
         })
+    }
+
+    /// Applies the checks to a staged version, and returns the warnings.
+    async fn check_staged(
+        &self,
+        staged: &SealedVersion,
+        checks: VersionChecks,
+    ) -> Result<Vec<String>, Refusal> {
+        let map = self.map();
+        let name = self.name();
+        let note = map.options.version_notes.get(&staged.generation);
+        let note = note.copied().unwrap_or_default();
+        let new = RowCounts {
+            rows: staged.rows(),
+            non_finite_rows: note.non_finite_rows,
+        };
+        // Its loader has compared a version with its base, and knew which keys the user deleted. A
+        // version that was published before undoes a rollback.
+        if note.base.is_some() || note.published_ms.is_some() {
+            return Ok(Vec::from_iter(checks.exempt_rows(&name, new.rows)?));
+        }
+        let mut warnings = Vec::new();
+        if staged.generation < map.generation {
+            warnings.extend(checks.fail(format!(
+                "staged version {} of table '{name}' is older than its published version {}",
+                staged.generation, map.generation
+            ))?);
+        }
+        let before = self.replaced_by_version().await;
+        warnings.extend(checks.rows(&name, new.rows, before.rows)?);
+        warnings.extend(checks.values(&name, new, before)?);
+        Ok(warnings)
     }
 
     /// Switches to the version before the published one. A second call switches back.

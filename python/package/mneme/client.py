@@ -414,6 +414,7 @@ class Client(Bundles, Caches):
         nodes: int | None = None,
         replace_previous: bool = False,
         min_rows: int = 0,
+        force: bool = False,
         no_publish: bool = False,
         shards: int | None = None,
         if_version: int | None = None,
@@ -429,7 +430,10 @@ class Client(Bundles, Caches):
         `tier`, `nodes` and `shards` are those of a new table, by default the source's; the size of
         a sealed or dense source decides its shards. A table that exists must have them.
         `replace_previous` first releases the version that is kept for a rollback. `deadline` is
-        that of each step, in seconds. A version with fewer than `min_rows` rows is refused.
+        that of each step, in seconds.
+
+        A version is refused if it is empty, has under half the rows of the table, or brings NaN or
+        infinity. `min_rows` takes the place of the half, and `force` accepts any version.
         With `no_publish` the version is only staged, for `Table.publish`. If the table gets another
         version meanwhile, this one replaces it with a warning; with `if_version` it is published
         only over that version.
@@ -442,6 +446,7 @@ class Client(Bundles, Caches):
             quantize=quantize,
             shards=shards,
             min_rows=min_rows,
+            force=force,
             if_version=if_version,
             no_publish=no_publish,
             replace_previous=replace_previous,
@@ -459,6 +464,7 @@ class Client(Bundles, Caches):
         nodes: int | None = None,
         replace_previous: bool = False,
         min_rows: int = 0,
+        force: bool = False,
         shards: int | None = None,
         deadline: float | None = None,
     ) -> dict[str, int]:
@@ -472,6 +478,7 @@ class Client(Bundles, Caches):
             quantize=quantize,
             shards=shards,
             min_rows=min_rows,
+            force=force,
             if_version=None,
             no_publish=False,
             replace_previous=replace_previous,
@@ -518,6 +525,7 @@ class Client(Bundles, Caches):
         tier: Literal["auto", "dram", "cxl", "disk"] | None = None,
         replace_previous: bool = False,
         min_rows: int = 0,
+        force: bool = False,
         merge: bool = False,
         if_version: int | None = None,
         no_publish: bool = False,
@@ -532,7 +540,8 @@ class Client(Bundles, Caches):
 
         `shards` is the number of shards of the job and of a new table, a power of two. By default
         the job has as many as the table, or 16 for each node. `replace_previous`, `min_rows`,
-        `if_version`, `no_publish` and `deadline` are those of `publish`, and apply to the commit.
+        `force`, `if_version`, `no_publish` and `deadline` are those of `publish`, and apply to the
+        commit.
 
         With `merge` the version is made from the one that the table has now: the job's rows replace
         those of their keys, or are added. They pass through the process that commits, which is
@@ -553,6 +562,7 @@ class Client(Bundles, Caches):
                 quantize=quantize,
                 shards=shards,
                 min_rows=min_rows,
+                force=force,
                 if_version=if_version,
                 no_publish=no_publish,
                 replace_previous=replace_previous,
@@ -579,6 +589,7 @@ class Client(Bundles, Caches):
         seal: bool = False,
         no_publish: bool = False,
         min_rows: int = 0,
+        force: bool = False,
         on_duplicate: Literal["refuse", "first", "last"] = "refuse",
         values: str | Sequence[str] | None = None,
         skip_bad_rows: bool = False,
@@ -609,16 +620,18 @@ class Client(Bundles, Caches):
         values are one vector column, else the numbered columns of one stem, else all numeric
         columns; `values` names them outright. The result says what was taken and what was left out.
 
-        `skip_bad_rows` leaves out rows with a null or an unreadable cell. `replace` empties a
-        mutable table first. `dry_run` checks everything, stores nothing and returns the first rows.
+        `skip_bad_rows` leaves out rows with a null or an unreadable cell. `replace` replaces all
+        rows of a mutable table, with the checks of a version. If it fails, the table gets its old
+        rows back, at once or by `Table.rollback`. `dry_run` checks everything, stores nothing and
+        returns the first rows.
 
         `create` makes the table, hashed where there are keys. `seal` publishes the rows as one new
         version; with `no_publish` it waits for `mneme table publish`. `dtype` says what bytes
         without a type are, `on_duplicate` which row of a key counts: "refuse", "first" or "last".
-        `min_rows`, `if_version` and `replace_previous` are those of `publish`. With `merge` the
-        version is made from the published one: the file's rows replace those of their keys or are
-        added, and the keys `delete_keys` are deleted. It is refused if the table gets another
-        version meanwhile.
+        `min_rows`, `force`, `if_version` and `replace_previous` are those of `publish`. With
+        `merge` the version is made from the published one: the file's rows replace those of their
+        keys or are added, and the keys `delete_keys` are deleted. It is refused if the table gets
+        another version meanwhile.
 
         `deadline` is that of each step, in seconds. `shards`, `replicas`, `min_replicas` and
         `nodes` are those of `create_table`, and need `create`. `tier` is that of a new table, and a
@@ -651,6 +664,7 @@ class Client(Bundles, Caches):
                 quantize=quantize,
                 shards=shards,
                 min_rows=min_rows,
+                force=force,
                 if_version=if_version,
                 no_publish=no_publish,
                 replace_previous=replace_previous,

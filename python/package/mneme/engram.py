@@ -136,6 +136,7 @@ def import_checkpoint(
     cast: object | None = None,
     quantize: Literal["int8", "int4"] | None = None,
     min_rows: int = 0,
+    force: bool = False,
     if_version: int | None = None,
     deadline: float | None = None,
 ) -> files.Imported:
@@ -143,8 +144,8 @@ def import_checkpoint(
 
     The folder of a Qwen4 or DeepSeek-V4.1 model needs no options. For other files
     `metadata` is a `Geometry` or its numbers, unless the table exists. With `optimizer` and its
-    `options` the rows go into a new, mutable table, for training. `cast`, `quantize`, `min_rows`
-    and `if_version` are those of `Client.publish`.
+    `options` the rows go into a new, mutable table, for training. `cast`, `quantize`, `min_rows`,
+    `force` and `if_version` are those of `Client.publish`.
 
     Raises `InvalidError` if the parameters, the file and the table do not fit each other,
     `FileError`, `TableExistsError` and `LimitError`. Nothing is stored then.
@@ -171,6 +172,7 @@ def import_checkpoint(
         quantize=quantize,
         shards=shards,
         min_rows=min_rows,
+        force=force,
         if_version=if_version,
         no_publish=no_publish,
         replace_previous=replace_previous,

@@ -97,9 +97,10 @@ def publish(
         try:
             return job.commit(receipts)
         except MnemeError as error:
-            if not isinstance(error, InvalidError):
+            if job._needs_force or not isinstance(error, InvalidError):
                 aborting.pop_all()
                 vars(error).update(job=job, receipts=receipts)
-                line = "the job's files are kept: `error.job.commit(error.receipts)` tries again"
+                commit = f"error.job.commit(error.receipts{', force=True' * job._needs_force})"
+                line = f"the job's files are kept: `{commit}` tries again"
                 warnings.warn(f"{line}, and `error.job.abort()` removes them", stacklevel=3)
             raise

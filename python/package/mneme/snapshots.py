@@ -229,6 +229,7 @@ class Snapshots:
         cast: object | None = None,
         quantize: Literal["int8", "int4"] | None = None,
         min_rows: int = 0,
+        force: bool = False,
         if_version: int | None = None,
         no_publish: bool = False,
         grants: bool = False,
@@ -248,8 +249,8 @@ class Snapshots:
         `refuse_erased` a `TableStateError`. `dry_run` makes the checks, and changes nothing.
 
         All sealed versions are published at once, or none is. `cast`, `quantize`, `min_rows`,
-        `if_version` and `no_publish` apply to them as in `Client.publish`. `grants` gives the
-        tables the grants that a snapshot of `create_all` has for them, and needs the role `admin`.
+        `force`, `if_version` and `no_publish` apply to them as in `Client.publish`. `grants` gives
+        the tables their grants from a snapshot of `create_all`, and needs the role `admin`.
 
         With `all`, "latest" is the caller's newest snapshot of `create_all`. For an admin, a
         cluster that has never had a table first gets its tenants, quotas, grants and repositories.
@@ -272,6 +273,7 @@ class Snapshots:
                 quantize=quantize,
                 shards=None if shards is None else _count("shards", shards),
                 min_rows=min_rows,
+                force=force,
                 if_version=if_version,
                 no_publish=no_publish,
                 replace_previous=replace_previous,

@@ -468,20 +468,22 @@ class Table(_mneme.Table):
         self,
         *,
         min_rows: int = 0,
+        force: bool = False,
         if_version: int | None = None,
         deadline: float | None = None,
     ) -> int:
         """Publishes the version that an import with `no_publish` left, at once for all readers.
 
-        Returns its number. Raises `TableStateError` if none waits, and `InvalidError` if it has
-        fewer than `min_rows` rows. Warns if it is older than the published version, has no rows, or
-        has fewer than half as many. With `if_version` the table must have published that version.
+        Returns its number. With `if_version` the table must have published that version.
+
+        Raises `TableStateError` if none waits. Raises `InvalidError` if it fails the checks of
+        `Client.publish`, or is older than the published version, unless `force` is given.
         """
         generation, lines = self._client._link.publish_table(
-            self._checked_name(), min_rows, if_version, deadline
+            self._checked_name(), min_rows, bool(force), if_version, deadline
         )
         for line in lines:
-            warnings.warn(line, stacklevel=2)
+            warnings.warn(words.in_python(line), stacklevel=2)
         return generation
 
     def rollback(self, *, deadline: float | None = None, to_mutable: bool = False) -> int:

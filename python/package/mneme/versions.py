@@ -165,13 +165,14 @@ class VersionJob:
     """A version that is being written: `Client.begin_version` begins one.
 
     It can be pickled for other processes, and holds no secret. At the end of a `with` it is
-    aborted, unless it was committed.
+    aborted, unless it was committed, or its commit was refused for what `force` accepts.
     """
 
     def __init__(self, client: Client, name: str, token: str, wanted: dict[str, Any]) -> None:
         self._client, self._name, self._token, self._wanted = client, name, token, wanted
         self._job = _mneme.VersionJob(name, token)
         self._committed: tuple[frozenset[Receipt], files.Imported] | None = None
+        self._needs_force = False
 
     def __reduce__(self) -> tuple[Any, ...]:
         return VersionJob, (self._client, self._name, self._token, self._wanted)
@@ -183,8 +184,9 @@ class VersionJob:
         return self
 
     def __exit__(self, *error: object) -> None:
-        with contextlib.suppress(MnemeError):  # `prune` removes what is left
-            self.abort()
+        if not self._needs_force:
+            with contextlib.suppress(MnemeError):  # `prune` removes what is left
+                self.abort()
 
     @property
     def shards(self) -> int:
@@ -238,15 +240,15 @@ class VersionJob:
             choices |= own
         return Receipt(count, writer.finish(), choices)
 
-    def commit(self, receipts: Iterable[Receipt], *, delete_keys: Any = None) -> files.Imported:
+    def commit(self, receipts: Iterable[Receipt], *, delete_keys: Any = None, force: bool = False) -> files.Imported:
         """Publishes the rows of these receipts, all or nothing, and removes the job's files.
 
         A job with `merge=True` also deletes the keys `delete_keys`, or those that an earlier
-        attempt was given.
+        attempt was given. `force` accepts a version that fails the checks of `Client.publish`.
 
-        Raises `InvalidError` if a shard is in no receipt or in two that differ, or if a dense table
-        would lack a row; `LimitError`; `SnapshotError`. The job then stays open, and the commit can
-        be repeated. No repeat publishes the rows a second time.
+        Raises `InvalidError` for such a version, if a shard is in no receipt or in two that differ,
+        or if a dense table would lack a row; `LimitError`; `SnapshotError`. The job then stays
+        open, and the commit can be repeated. No repeat publishes the rows a second time.
         """
         given = frozenset(receipts)
         if not all(isinstance(receipt, Receipt) for receipt in given):
@@ -255,10 +257,15 @@ class VersionJob:
             if delete_keys is not None:
                 self._wanted["deleted"] = delete_keys
             deleted = files.keys_to_delete(self._wanted.get("deleted"))
-            self._committed = given, self._commit(given, deleted)
+            self._needs_force = False
+            try:
+                self._committed = given, self._commit(given, deleted, bool(force))
+            except InvalidError as error:
+                self._needs_force = "give force=True" in str(error)
+                raise
         return self._committed[1]
 
-    def _commit(self, receipts: frozenset[Receipt], deleted: Any) -> files.Imported:
+    def _commit(self, receipts: frozenset[Receipt], deleted: Any, force: bool) -> files.Imported:
         choices = sorted({choice for receipt in receipts for choice in receipt._choices})
         if len({choice[:2] for choice in choices}) > 1:
             one, last = ([own.key, *own.values] for own in (choices[0], choices[-1]))
@@ -272,7 +279,7 @@ class VersionJob:
         # Spark shows unsigned keys as negative too, so the source table's definition decides.
         meaning = (bool(defined.get("signed_keys", is_signed)), names)
         tokens = [receipt._token for receipt in receipts]
-        report = json.loads(self._job.commit(link, tokens, deleted, meaning))
+        report = json.loads(self._job.commit(link, tokens, deleted, meaning, force))
         lines = {line for choice in choices for line in choice.warnings}
         merged = report.get("merged")
         rows = merged["replaced_rows"] + merged["added_rows"] if merged else report["rows"]

@@ -1,10 +1,13 @@
 """Spark and Ray, with two worker processes each, publish and read tables."""
 
 import os
+import pathlib
 import signal
 import socket
+import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import duckdb
 import mneme
@@ -42,8 +45,20 @@ class Ray:
         import mneme.ray
         import ray
 
+        # Without this file, Ray asks the metadata addresses of clouds where it runs.
+        self._home = tempfile.TemporaryDirectory()
+        pathlib.Path(self._home.name, "ray_bootstrap_config.yaml").write_text("{}\n")
+        self._environment = mock.patch.dict(
+            os.environ, HOME=self._home.name, RAY_USAGE_STATS_ENABLED="0"
+        )
+        self._environment.start()
         ray.init("local", num_cpus=2, include_dashboard=False, object_store_memory=4 << 30)
-        self.write, self.stop, self.range = mneme.ray.write, ray.shutdown, ray.data.range
+        self.write, self._shutdown, self.range = mneme.ray.write, ray.shutdown, ray.data.range
+
+    def stop(self):
+        self._shutdown()
+        self._environment.stop()
+        self._home.cleanup()
 
     def make(self, rows, convert):
         numbers = self.range(rows, override_num_blocks=4)

@@ -297,6 +297,7 @@ impl Restore {
             let mut version = NewVersion::new(client, &target.name, into, options);
             version.meaning = target.meaning();
             version.origin = target.origin();
+            version.was_published = target.stored.sealed;
             let mut rows = StoredRows {
                 filler: filler.clone(),
                 source: target.stored.into(),

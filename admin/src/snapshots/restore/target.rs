@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, CreateOptions, check_version_rows};
+use mneme_client::{ClientError, CreateOptions};
 use mneme_memory::StringIds;
 use mneme_proto::control::TableSummary;
 use mneme_proto::grant::Grant;
@@ -171,7 +171,13 @@ impl<'a> Target<'a> {
             }
         }
         // The loader checks this too, but only after other tables may have changed.
-        check_version_rows(name, stored.rows(), 0, version.min_rows)?;
+        let checks = version.checks();
+        match target.existing.as_ref().filter(|_| is_sealed) {
+            Some(table) if !target.is_gone => {
+                checks.rows(name, stored.rows(), table.replaced_by_version().rows)?
+            }
+            _ => checks.exempt_rows(name, stored.rows())?,
+        };
         if let Some(required) = restore.version.if_version {
             check_published(&target.spec, target.began.version, required.into())?;
         }

@@ -26,6 +26,10 @@ impl VersionRows for StoredRows<'_> {
         self.source.shards.iter().map(|shard| shard.rows).sum()
     }
 
+    fn is_sent_from_here(&self) -> bool {
+        false
+    }
+
     fn incoming(
         &mut self,
         to: &TableSpec,

@@ -99,7 +99,8 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
         .optimizer(args.optimizer.as_deref().map(optimizer).transpose()?)
         .cast(args.version.cast)
         .quantize(args.version.quantize)
-        .min_rows(args.version.min_rows.unwrap_or(0))
+        .min_rows(crate::commands::version::min_rows(args.version.min_rows))
+        .force(args.version.force)
         .if_version(args.version.if_version)
         .no_publish(args.no_publish)
         .replace_previous(args.replace_previous)
@@ -111,5 +112,5 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
         .deadline(session.deadline);
     let imported = session
         .with_client(|client| interruptible(session, |show| import.run_with(client, show)))?;
-    session.print(&imported, || imported.text())
+    session.print_report(&imported, || imported.text())
 }

@@ -258,7 +258,7 @@ impl<'a> Outcome<'a> {
         let mut text = format!("table '{}' {}", session.listed(self.table)?, self.did);
         text.extend(self.generation.map(|n| format!(", generation {n}")));
         text += &unreached::note(self.unreached);
-        session.print(self, || text + &warning_lines(self.warnings))
+        session.print_report(self, || text + &warning_lines(self.warnings))
     }
 }
 

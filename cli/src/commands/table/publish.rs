@@ -4,13 +4,16 @@ use std::num::NonZeroU32;
 
 use clap::Args;
 use mneme_admin::{Publish, Published};
+use mneme_client::VersionChecks;
+use mneme_client::blocking::Client;
 use mneme_proto::quantization::Quantization;
 use mneme_proto::schema::{Dtype, TierChoice};
 use serde::Serialize;
 
 use super::Outcome;
-use crate::commands::Session;
-use crate::commands::progress::interruptible;
+use crate::commands::progress::interruptible_by;
+use crate::commands::{Session, version};
+use crate::interrupt::Interrupt;
 
 /// Publish a version, at once for all readers: the staged one of `import --no-publish`, or a new
 /// one with the rows of another table.
@@ -47,9 +50,13 @@ pub struct PublishArgs {
     /// First release the version that is kept for a rollback, to make room.
     #[arg(long, requires = "from")]
     replace_previous: bool,
-    /// Refuse a version with fewer rows.
+    /// Refuse a version with fewer rows [default: half of the table's].
     #[arg(long, value_name = "N")]
     min_rows: Option<u64>,
+    /// Accept a version that is empty, has too few rows, or brings NaN or infinity, and a staged
+    /// one that is older than the published one.
+    #[arg(long)]
+    force: bool,
     /// Publish only if the table has this version at that moment; 0 stands for none.
     #[arg(long, value_name = "N")]
     if_version: Option<u64>,
@@ -71,10 +78,13 @@ struct Report<'a> {
 
 /// Runs the command.
 pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
-    let min_rows = args.min_rows.unwrap_or(0);
+    let min_rows = version::min_rows(args.min_rows);
     let Some(source) = &args.from else {
         let (client, table) = session.table(&args.name)?;
-        let report = table.publish_if(args.if_version, min_rows, session.step_deadline())?;
+        let checks = VersionChecks::default()
+            .min_rows(min_rows)
+            .force(args.force);
+        let report = table.publish_with(args.if_version, checks, session.step_deadline())?;
         client.close();
         let outcome = Outcome {
             warnings: &report.warnings,
@@ -86,6 +96,7 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
         .through(args.through.clone())
         .cast(args.cast)
         .min_rows(min_rows)
+        .force(args.force)
         .if_version(args.if_version)
         .shards(args.shards)
         .no_publish(args.no_publish)
@@ -94,8 +105,12 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
         .quantize(args.quantize)
         .replace_previous(args.replace_previous)
         .deadline(session.deadline);
-    let published = &session
-        .with_client(|client| interruptible(session, |show| publish.run_with(client, show)))?;
+    let interrupt = Interrupt::default();
+    let mut settings = session.client_settings()?;
+    settings.config.shared_interrupt = Some(interrupt.of_waiting_call());
+    let client = Client::connect_with_settings(settings)?;
+    let published = &interruptible_by(&interrupt, session, |show| publish.run_with(&client, show))?;
+    client.close();
     let report = Report {
         did: if published.staged {
             "staged"
@@ -104,5 +119,5 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
         },
         published,
     };
-    session.print(&report, || published.text())
+    session.print_report(&report, || published.text())
 }

@@ -9,7 +9,8 @@ use crate::commands::Session;
 /// Switch to the previously published version. Repeat it to switch back.
 ///
 /// If the published version replaced a mutable table, and there is no other version to go back to,
-/// that table comes back with its rows and optimizer state. This needs the grant admin.
+/// that table comes back with its rows and optimizer state. So do the earlier rows of a table that
+/// a killed `import --replace` has left incomplete. Both need the grant admin.
 #[derive(Debug, Args)]
 pub struct RollbackArgs {
     /// The table.
@@ -61,6 +62,9 @@ pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result
         return done.print(session);
     }
     session.print(&done, || {
+        if published.0 == 0 {
+            return format!("table '{full}' rolled back to the rows that it had before the import");
+        }
         format!(
             "table '{full}' rolled back to its mutable rows; generation {published} stays staged \
              until `mneme table publish {full}` or `mneme table release {full} --staged`"

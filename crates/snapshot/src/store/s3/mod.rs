@@ -64,6 +64,11 @@ fn io_error(error: object_store::Error) -> io::Error {
     io::Error::new(kind, text)
 }
 
+/// Whether S3 has refused a request with status 400 or 403, which have many causes.
+fn is_refusal(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::PermissionDenied || error.to_string().contains("400 Bad Request")
+}
+
 /// A client of one bucket, with the runtime that drives its connections.
 #[derive(Debug)]
 struct Bucket {
@@ -113,6 +118,12 @@ impl Bucket {
     fn head(&self, key: &Key) -> io::Result<Option<ObjectMeta>> {
         match self.run(self.client.head(key)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            // The answer to HEAD has no body, so only a GET tells why S3 refuses.
+            Err(error) if is_refusal(&error) => {
+                let first_byte = self.run(self.client.get_range(key, 0..1));
+                let refusal = first_byte.err().filter(|own| own.kind() == error.kind());
+                Err(refusal.unwrap_or(error))
+            }
             found => found.map(Some),
         }
     }
