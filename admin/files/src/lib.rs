@@ -268,7 +268,7 @@ pub fn named_files(path: &Path) -> Vec<PathBuf> {
     names.iter().map(|name| path.with_file_name(name)).collect()
 }
 
-/// Warns of a folder with two checkpoints, as transformers leaves when it saves over an older one.
+/// The fault of a folder with two checkpoints, as transformers leaves when it saves over an older one.
 #[doc(hidden)]
 #[must_use]
 pub fn unlisted_model(folder: &Path) -> Option<String> {
@@ -280,6 +280,22 @@ pub fn unlisted_model(folder: &Path) -> Option<String> {
             folder.display()
         )
     })
+}
+
+/// Refuses to guess which of a folder's two checkpoints is meant.
+///
+/// # Errors
+/// [`FileError::Unsuitable`].
+#[doc(hidden)]
+pub fn check_one_model(folder: &Path) -> Result<(), FileError> {
+    if unlisted_model(folder).is_none() {
+        return Ok(());
+    }
+    let why = format!(
+        "it has two checkpoints, {INDEX} and {MODEL}: name one of those files, or move the older \
+         one away"
+    );
+    Err(FileError::unsuitable(folder, why))
 }
 
 /// The value of the key `name` in the metadata of a safetensors or parquet file.
@@ -309,6 +325,7 @@ pub fn open(path: &Path, wanted: &Wanted<'_>) -> Result<RowFile, FileError> {
 /// [`FileError`] when the file is damaged, or does not hold the rows that are wanted.
 pub fn open_with(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError> {
     let (format, file) = Format::of_existing(path)?;
+    check_one_model(path)?;
     let mut rows = open_as(format, path, &file, options)?;
     if !options.state.is_empty() && !rows.columns.iter().any(Column::is_state) {
         return Err(FileError::unsuitable(path, state::NONE));
@@ -316,7 +333,6 @@ pub fn open_with(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, File
     if rows.selection.files.is_empty() {
         rows.selection.files.push(file);
     }
-    rows.selection.warnings.extend(unlisted_model(path));
     let is_text = matches!(format, Format::Words | Format::Delimited);
     let of_text = options.dtype.or(options.text_dtype).filter(|_| is_text);
     let defers = options.defers_cast && options.cast.is_some();

@@ -13,6 +13,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use mneme_client::CreateOptions;
+use mneme_client::VersionChecks;
 use mneme_client::blocking::Client;
 use mneme_proto::engram::{EngramModel, EngramSpec};
 use mneme_proto::map::TableMap;
@@ -140,6 +141,12 @@ impl EngramImport {
         let mut imported = Imported::new(&self.base.name, rows, bytes, state, 0);
         imported.name_for(client);
         imported.warnings = std::mem::take(&mut source.warnings);
+        if let Some((numbers, table)) = source.numbers.as_ref().zip(table.as_ref())
+            && numbers.is_drawn_by(EngramModel::Qwen4Exp)
+        {
+            let other_rule = check_rule(&table.map(), true, self.base.version.checks())?;
+            imported.warnings.extend(other_rule);
+        }
         let mut converted =
             ConvertedRows::new(&mut source, Converter::between(&given, &schema, &file));
         match target {
@@ -152,12 +159,6 @@ impl EngramImport {
                 version.file = Some(file);
                 imported.add(version.publish(&mut converted, progress)?);
             }
-        }
-        if let Some(numbers) = source.numbers
-            && numbers.is_drawn_by(EngramModel::Qwen4Exp)
-        {
-            let table = table.map_or_else(|| client.table(&self.base.name), Ok)?;
-            imported.warnings.extend(other_rule(&table.map(), true));
         }
         Ok(imported)
     }
@@ -295,19 +296,24 @@ impl EngramImport {
     }
 }
 
-/// Returns a warning if the source of the rows and the table differ in their padding rule,
-/// `pad_ends_text`: whether n-grams restart after the end-of-text id.
-pub(crate) fn other_rule(table: &TableMap, pad_ends_text: bool) -> Option<String> {
-    (table.options.pad_ends_text != pad_ends_text).then(|| {
-        let how = if pad_ends_text {
-            "continue across"
-        } else {
-            "restart after"
-        };
-        format!(
-            "the n-grams of table '{}' {how} the end-of-text id, and those of these rows do not: a \
-             table's rule cannot change, so use a new table",
-            table.spec.full_name()
-        )
-    })
+/// Refuses rows whose source differs from the table in `pad_ends_text`: whether n-grams restart
+/// after the end-of-text id. Lookups would find the wrong rows. With `force` it returns a warning.
+pub(crate) fn check_rule(
+    table: &TableMap,
+    pad_ends_text: bool,
+    checks: VersionChecks,
+) -> Result<Option<String>, Refusal> {
+    if table.options.pad_ends_text == pad_ends_text {
+        return Ok(None);
+    }
+    let how = if pad_ends_text {
+        "continue across"
+    } else {
+        "restart after"
+    };
+    checks.fail(format!(
+        "the n-grams of table '{}' {how} the end-of-text id, and those of these rows do not, so \
+         they need a new table",
+        table.spec.full_name()
+    ))
 }

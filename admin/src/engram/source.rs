@@ -46,8 +46,9 @@ impl<'a> EngramRows<'a> {
             checkpoint: Checkpoint::open(&import.base.file)?,
             tensors: Vec::new(),
             numbers: known,
-            warnings: Vec::from_iter(mneme_files::unlisted_model(&import.base.file)),
+            warnings: Vec::new(),
         };
+        mneme_files::check_one_model(&import.base.file)?;
         let checkpoint = source.checkpoint.as_ref();
         let modules = checkpoint.map_or(Vec::new(), qwen4::modules_with_rows);
         let of_deepseek = checkpoint.map_or(Vec::new(), deepseek::tensors);

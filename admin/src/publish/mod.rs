@@ -26,7 +26,7 @@ use crate::bulk::{
     self, Batch, ConvertedRows, Converter, Keys, PulledRows, ReadVersion, RowSink, RowSource,
     SpooledRows, elements,
 };
-use crate::engram::other_rule;
+use crate::engram::check_rule;
 use crate::error::{check_not_cache, check_same_nodes, check_same_tier};
 use crate::import::find;
 use crate::progress::{OnProgress, report};
@@ -265,7 +265,12 @@ impl Publish {
         };
         if let Some(own) = &existing {
             self.check_target(own, &spec, begun)?;
-            warnings.extend(other_rule(&own.map(), begun.options.pad_ends_text));
+            let pad_ends_text = begun.options.pad_ends_text;
+            warnings.extend(check_rule(
+                &own.map(),
+                pad_ends_text,
+                self.version.checks(),
+            )?);
         }
         let target = target.unwrap_or_else(|| Target::New((spec, options).into()));
         let mut version = NewVersion::new(client, &self.name, target, &self.version);

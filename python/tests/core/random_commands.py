@@ -192,7 +192,10 @@ class History(SeededShell):
         self.mutable = self.mutable | {key: now}
 
     def replace(self) -> None:
-        """A killed import leaves the old rows, the new ones, or a marked table without a backup."""
+        """A killed import leaves the old rows, the new ones, or a marked table that rolls back."""
+        if len(self.mutable) > 2:
+            self.new_rows(self.some_keys(1, 1))
+            self.run("import team/users rows.csv --replace", False)
         rows, line = self.whole_table(), "import team/users rows.csv --replace"
         marked_looks, looks = self.random.choice([1, 3, 9, 27]), list[bool]()
         with self.connect() as client:
@@ -209,8 +212,13 @@ class History(SeededShell):
 
             self.step_through(line, kills)
         if self.run("snapshot create --all --to ./backups --keep 1", None) is None:
-            self.run("snapshot restore ./backups --table team/users --replace")
-            self.mutable = self.backup
+            if self.random.random() < 0.5 and self.mutable:
+                # The import's last request may still complete the table.
+                is_back = self.run("table rollback team/users", None)
+                self.mutable = self.mutable if is_back else rows
+            else:
+                self.run("snapshot restore ./backups --table team/users --replace")
+                self.mutable = self.backup
             self.check()
         self.run(line)
         self.mutable = rows
@@ -237,10 +245,20 @@ class History(SeededShell):
         elif source == "snapshot" and (newest := self.snapshots[max(self.snapshots)]):
             line, rows = "snapshot restore ./snapshots --as team/live --replace --seal", newest
         published = lambda: [(make(old), old) for old, _ in self.possible]  # noqa: E731
-        before = self.random.choice(["nothing", "refusal", "kill"])
+        if source != "merge" and not self.is_dense and 2 * len(rows) < len(self.possible[0][0]):
+            self.run(f"{line} --replace-previous", False)
+            line += " --force"
+        before = self.random.choice(["nothing", "refusal", "kill", "broken"])
+        if before == "broken":
+            self.write_rows(dict.fromkeys(KEYS, 1.0) | {self.random.choice(KEYS): math.inf})
+            self.run("import team/live rows.csv --seal --replace-previous", False)
+            if len(self.possible[0][0]) > 2:
+                self.new_rows([0])
+                self.run("import team/live rows.csv --seal --replace-previous", False)
+            return
         if before == "refusal":
             wrong = self.random.choice(["--min-rows 99", "--if-version 99999"])
-            self.run(f"{line} {wrong} --replace-previous", False)
+            self.run(f"{line.removesuffix(' --force')} {wrong} --replace-previous", False)
             return
         if before == "kill":
             self.kill(line)
@@ -292,7 +310,7 @@ class History(SeededShell):
 
     def erase_during_a_publish(self) -> None:
         keys, source, before = self.some_keys(1, 2), self.mutable, self.possible
-        job = self.signalled("table publish team/live --from team/users", signal.SIGSTOP)
+        job = self.signalled("table publish team/live --from team/users --force", signal.SIGSTOP)
         try:
             self.erase_all(keys)
         finally:

@@ -38,15 +38,15 @@ def test_no_call_of_an_old_handle_reaches_the_new_table(cluster, name, tmp_path)
     assert new.pull([1])[0, 0] == 7
 
 
-def test_an_empty_version_warns_and_min_rows_refuses_it(cluster, name, tmp_path):
+def test_force_publishes_an_empty_version_with_a_warning(cluster, name, tmp_path):
     full, empty = tmp_path / "full.npz", tmp_path / "empty.npz"
     for path, rows in (full, 10), (empty, 0):
         np.savez(path, keys=np.arange(rows, dtype="u8"), values=np.ones((rows, 2), "f4"))
     cluster.import_file(name, full, create=True, seal=True)
     table = cluster.table(name)
     assert table.export_file(tmp_path / "rows.npz", partial=True).lost_rows == 0
-    with pytest.warns(UserWarning, match="has 0 rows"):
-        cluster.import_file(name, empty, seal=True, no_publish=True)
+    with pytest.warns(UserWarning, match="would have 0 rows"):
+        cluster.import_file(name, empty, seal=True, no_publish=True, force=True)
     for call in (
         lambda: cluster.import_file(name, empty, seal=True, min_rows=11),
         lambda: cluster.publish(name + "_live", source=name, min_rows=11),
@@ -54,5 +54,5 @@ def test_an_empty_version_warns_and_min_rows_refuses_it(cluster, name, tmp_path)
     ):
         with pytest.raises(mneme.InvalidError, match="fewer than 11"):
             call()
-    with pytest.warns(UserWarning, match="has 0 rows"):
-        assert table.publish() == 2
+    with pytest.warns(UserWarning, match="would have 0 rows"):
+        assert table.publish(force=True) == 2

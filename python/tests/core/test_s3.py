@@ -216,6 +216,31 @@ def test_a_late_upload_leaves_no_file(s3: tuple[Server, mneme.Embedded], name: s
     assert is_removed.wait(SOON_S) and not server.has_keys("snapshots/")
 
 
+@pytest.mark.parametrize("fault", [(400, "ExpiredToken"), (403, "SignatureDoesNotMatch")])
+def test_the_error_of_a_refused_head_has_the_cause(s3, name: str, fault):
+    server, cluster = s3
+    server.fault = lambda _: refusal(*fault)
+    with pytest.raises(mneme.FileError, match=fault[1]):
+        cluster.import_file(name, "s3://bucket/rows.npy", create=True)
+
+
+def test_a_failed_export_leaves_no_rows_beside_other_keys(s3, name: str):
+    server, cluster = s3
+    table = cluster.create_table(name, dim=1)
+    table.push([1], [[1]], mode="assign")
+    table.export_file("s3://bucket/pair/t.npy")
+
+    def fault(request: Request) -> Response | None:
+        completes = request.method == "POST" and "uploadId" in request.args
+        stores = request.method == "PUT" and "uploadId" not in request.args
+        return refusal(403) if request.path.endswith("/t.npy") and (completes or stores) else None
+
+    server.fault = fault
+    with pytest.raises(mneme.FileError, match="403"):
+        table.export_file("s3://bucket/pair/t.npy")
+    assert not server.has_keys("pair/t.npy")
+
+
 def test_a_failed_export_replaces_no_file(s3, name: str, tmp_path, monkeypatch):
     (server, cluster), left, modes = s3, tmp_path / "mneme-files-left", []
     monkeypatch.setenv("TMPDIR", str(tmp_path))

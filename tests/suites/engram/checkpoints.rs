@@ -331,9 +331,10 @@ fn rows_that_the_model_would_not_read_are_not_imported_silently() {
     warns(import("bytes --one-plane"), "NVFP4 and not 18 x u8");
 
     write_safetensors(&Path::new(&folder).join("model.safetensors"), &shards());
-    warns(import("stale"), "two checkpoints");
+    dev.refused(&import("stale"), &["two checkpoints"]);
+    dev.ok(&(import("stale") + "/model.safetensors.index.json"));
     let plain = format!("import head {folder} --create --tensor lm_head.weight");
-    warns(plain, "two checkpoints");
+    dev.refused(&plain, &["two checkpoints", "name one of those files"]);
     let export = format!("engram export stale {folder}/back --model {folder}");
     dev.refused(&export, &["two checkpoints"]);
 }

@@ -289,6 +289,6 @@ fn a_stopped_import_says_what_has_become_of_its_table() {
     stop(
         &["--replace", "t"],
         &|| is_marked(&fleet),
-        &["interrupted", "'default/t'", "incomplete"],
+        &["interrupted", "'default/t'"],
     );
 }

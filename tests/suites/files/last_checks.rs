@@ -203,6 +203,8 @@ fn a_required_path_that_does_not_exist_is_noticed_before_rows_are_deleted() {
             insisting.refused(1, &format!("{line} {more}"), &["no `rdma` path", "`auto`"]);
         }
     }
+    let publish = "table publish sealed --from t --replace-previous";
+    insisting.refused(1, publish, &["no `rdma` path", "`auto`"]);
     assert_eq!(value(&fleet), 1.0);
     assert_ne!(fleet.ok("table describe ids")["restoring"], true);
     fleet.ok("table rollback sealed");

@@ -21,7 +21,7 @@ use mneme_snapshot::{StoredTable, group_of};
 use super::Restore;
 use crate::bulk::{ForeignSteps, NO_PATH, check_path, elements, quantize_remedy};
 use crate::capacity::{self, Growth};
-use crate::engram::other_rule;
+use crate::engram::check_rule;
 use crate::incomplete::{Mark, check_name, option, shrink_warning};
 use crate::limits::{LAST_USE_WAIT, SERVED_PULLS_PER_S};
 use crate::snapshots::{SnapshotError, Snapshots};
@@ -272,7 +272,11 @@ impl<'a> Target<'a> {
                 self.spec.full_name()
             ));
         }
-        let other_rule = other_rule(&table.map(), self.stored.pad_ends_text);
+        let other_rule = check_rule(
+            &table.map(),
+            self.stored.pad_ends_text,
+            restore.version.checks(),
+        )?;
         self.warnings.extend(other_rule);
         self.existing = Some(table);
         Ok(())

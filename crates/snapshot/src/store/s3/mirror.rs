@@ -170,7 +170,8 @@ impl Mirror {
     }
 
     /// Uploads files that belong together. Existing objects are replaced only when all files have
-    /// been sent, the first one last.
+    /// been sent. The first is deleted before the others change and comes last, so that it is never
+    /// found beside those of another upload.
     ///
     /// # Errors
     /// S3 or a file fails.
@@ -179,7 +180,11 @@ impl Mirror {
         let buffers = Buffers::new(share_bytes as u32, &self.root);
         let attempt = || {
             let sent = paths.iter().map(|path| self.send(path, &buffers));
-            let sent: Vec<_> = sent.collect::<Result<_, _>>()?;
+            let mut sent: Vec<_> = sent.collect::<Result<_, _>>()?;
+            if sent.len() > 1 && sent[0].replaced.take().is_some() {
+                let key = self.key_of(&paths[0])?;
+                self.bucket.run(self.bucket.client.delete(&key))?;
+            }
             sent.into_iter()
                 .rev()
                 .try_for_each(|object| Box::new(object).finish())
