@@ -208,13 +208,14 @@ impl<'a> NewVersion<'a> {
                     report.replaced_rows = Some(rows);
                     report.replaced_incomplete = !is_whole;
                 }
-                self.before.get_or_init(|| match map.generation.0 {
+                let before = match map.generation.0 {
                     0 => RowCounts {
                         rows: mutable.map_or(0, |(rows, _)| rows),
                         non_finite_rows: 0,
                     },
-                    _ => table.replaced_by_version(),
-                });
+                    _ => table.replaced_by_version()?,
+                };
+                self.before.get_or_init(|| before);
                 (map.spec, map.generation)
             }
         };

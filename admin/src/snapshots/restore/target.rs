@@ -174,7 +174,7 @@ impl<'a> Target<'a> {
         let checks = version.checks();
         match target.existing.as_ref().filter(|_| is_sealed) {
             Some(table) if !target.is_gone => {
-                checks.rows(name, stored.rows(), table.replaced_by_version().rows)?
+                checks.rows(name, stored.rows(), table.replaced_by_version()?.rows)?
             }
             _ => checks.exempt_rows(name, stored.rows())?,
         };
