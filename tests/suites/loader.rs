@@ -50,6 +50,8 @@ const SOURCES: [Source; 9] = [
 #[derive(Default, Clone, Copy)]
 struct Options {
     min_rows: u64,
+    /// Whether `force` is left out, which lets the row with NaN pass.
+    is_checked: bool,
     if_version: Option<u64>,
     no_publish: bool,
 }
@@ -140,6 +142,7 @@ impl<'a> Case<'a> {
             ($source:expr) => {
                 $source
                     .min_rows(options.min_rows)
+                    .force(!options.is_checked)
                     .if_version(options.if_version)
                     .no_publish(options.no_publish)
             };
@@ -290,7 +293,21 @@ impl<'a> Case<'a> {
             self.meet_erasures();
         }
         let min_rows = ROWS as u64 + 1;
-        assert_contains!(self.refused(Options { min_rows, ..plain }, go_on), "301");
+        let checked = Options {
+            is_checked: true,
+            ..plain
+        };
+        assert_contains!(self.refused(checked, go_on), "NaN or infinity", "--force");
+        assert_contains!(
+            self.refused(
+                Options {
+                    min_rows,
+                    ..checked
+                },
+                go_on
+            ),
+            "301"
+        );
         let if_version = Some(version + 1);
         assert_contains!(
             self.refused(
@@ -350,7 +367,11 @@ impl<'a> Case<'a> {
         self.client
             .table(&self.name)
             .unwrap()
-            .publish(None)
+            .publish_with(
+                None,
+                mneme_client::VersionChecks::default().force(true),
+                None,
+            )
             .unwrap();
         assert_eq!(self.served(), NEW, "{source:?}");
     }

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import mneme
 import numpy as np
 import programs
+import pyarrow as pa
 import pytest
 from nodes import MNEME, Nodes
 
@@ -110,7 +111,7 @@ def test_deleted_keys_and_rollbacks_are_exempt(cluster, name, tmp_path):
 
 def test_a_refused_job_keeps_its_files(cluster, name, shared, tmp_path):
     cluster.import_file(name, save(tmp_path / "good.npz", ROWS), create=True, seal=True)
-    frame = {"id": np.arange(3), "embedding": np.full((3, 2), 2, np.float32)}
+    frame = pa.table({"id": range(3), "embedding": pa.array([[2, 2]] * 3, pa.list_(pa.float32()))})
     with (
         pytest.raises(mneme.InvalidError, match="under half"),
         cluster.begin_version(name, through=shared) as job,
@@ -147,7 +148,7 @@ def with_state(table, path):
 
 @pytest.mark.parametrize(
     "options",
-    [{}, {"replicas": 2}, {"durability": "memory"}, {"rows": 40_000, "init": "normal:0:1"}],
+    [{}, {"replicas": 2}, {"durability": "memory"}, {"kind": "dense", "rows": 40_000, "init": "normal:0:1"}],
     ids=["plain", "replicas", "memory", "dense"],
 )
 def test_a_killed_replacement_rolls_back(tmp_path, options):
@@ -241,7 +242,7 @@ def test_a_signal_ends_a_publish_at_a_silent_node(tmp_path):
         client.tenants.set("default", rows_per_s=4000)
         with start(nodes.config, "table", "publish", "live", "--from", "t") as job:
             try:
-                until(lambda: len(client.tables()) == 2)
+                until(lambda: len(client.list_tables()) == 2)
                 nodes.processes["n0"].send_signal(signal.SIGSTOP)
                 job.send_signal(signal.SIGTERM)
                 assert "interrupted" in job.communicate(timeout=20)[1]

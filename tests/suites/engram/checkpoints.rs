@@ -180,7 +180,7 @@ fn the_end_of_text_rule_survives_imports_copies_and_restarts() {
     let warns = |line: &str| {
         run(line)["warnings"]
             .to_string()
-            .contains("rule cannot change")
+            .contains("they need a new table")
     };
     assert!(!warns(&format!("engram import new {folder}")));
     let client = dev.client();
@@ -190,8 +190,13 @@ fn the_end_of_text_rule_survives_imports_copies_and_restarts() {
     };
     let as_released = CreateOptions::default().to_load(true).pad_ends_text(false);
     client.create_table_with(spec, as_released).unwrap();
-    assert!(warns(&format!("engram import old {folder}")));
-    assert!(warns("table publish old --from new"));
+    for line in [
+        &format!("engram import old {folder}"),
+        "table publish old --from new",
+    ] {
+        mneme.refused(1, line, &["they need a new table"]);
+        assert!(warns(&format!("{line} --force")));
+    }
     for name in ["new", "old"] {
         assert!(!warns(&format!("table publish {name}.copy --from {name}")));
         run(&format!("snapshot create {name} --to {folder}/{name}"));

@@ -68,7 +68,8 @@ impl Site {
 
     /// Runs a command line without quoting in the folder of the files, and returns what it printed.
     fn line(&self, line: &str) -> String {
-        self.dev.mneme().in_folder(self.path("")).ok(line).stdout
+        let output = self.dev.mneme().in_folder(self.path("")).ok(line);
+        output.stdout + &output.stderr
     }
 
     fn drop_table(&self, table: &str) {

@@ -41,7 +41,7 @@ fn a_dry_run_says_what_would_be_taken_and_stores_nothing() {
     let said = site.line("import t x.csv --create");
     assert_contains!(said, "values from 'e0', 'e1': dim 2 (2 x f32), 1 file");
     assert_contains!(said, "NaN or infinity in 1 row");
-    let said = site.line("import t x.csv --seal --replace-previous --dry-run");
+    let said = site.line("import t x.csv --seal --replace-previous --dry-run --force");
     assert_contains!(said, "ends its pushes");
     assert_eq!(site.mneme.json("table describe t")["state"], "mutable");
 }

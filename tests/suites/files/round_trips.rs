@@ -151,7 +151,7 @@ fn dense_tables_without_rows() {
     let tensors = [Tensor::new("values", "F32", &[0, 16], Vec::new())];
     write_safetensors(&site.path("in.safetensors"), &tensors);
     let formats = ["npy", "npz", "parquet", "safetensors"];
-    for words in [&["--create", "--seal"][..], &["--create"]] {
+    for words in [&["--create", "--seal", "--force"][..], &["--create"]] {
         chain(&site, &site.text("in.safetensors"), &formats, words);
         assert_eq!(read_safetensors(&site.path("out.safetensors")), tensors);
     }

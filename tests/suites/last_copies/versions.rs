@@ -127,14 +127,13 @@ fn a_copy_on_a_hung_disk_lets_no_other_node_stop() {
 }
 
 #[test]
-fn a_version_that_is_old_or_small_is_shown_and_warned_of() {
+fn a_version_that_is_old_or_small_is_shown_and_needs_force() {
     let fleet = with_copies(1);
     let said = |line: &str| fleet.mneme().ok(line).stdout;
     write_filled_npy(&fleet.path("few.npy"), &[100, DIM], 1.0);
-    assert_contains!(
-        said("import t few.npy --seal --no-publish"),
-        "has 100 rows, and the one before has 256"
-    );
+    let staging = "import t few.npy --seal --no-publish";
+    fleet.refused(staging, &["100 rows, under half of its 256", "--force"]);
+    said(&format!("{staging} --min-rows 0"));
     wait_until(SOON, "its age", || listed(&fleet)["staged_age_s"].is_u64());
     assert_contains!(said("table list"), "generation 2 staged");
     assert_eq!(fleet.ok("table describe t")["staged_rows"], 100);
@@ -147,12 +146,9 @@ fn a_version_that_is_old_or_small_is_shown_and_warned_of() {
     }
     assert_eq!(fleet.mneme().listed_table("other"), None);
     import(&fleet, SMALL, 3, "--min-rows 256");
-    let published = said("table publish t");
-    assert_contains!(published, "has 100 rows");
-    assert_contains!(published, "older than version 3");
-    assert_contains!(published, "table rollback");
-    fleet.ok("table rollback t");
-    check(&fleet, "t", SMALL, 3);
+    fleet.refused("table publish t", &["older than its published version 3"]);
+    let published = fleet.mneme().ok("table publish t --force").stderr;
+    assert_contains!(published, "have 100 rows", "older than");
 }
 
 #[test]

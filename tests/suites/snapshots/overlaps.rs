@@ -245,16 +245,18 @@ fn a_faulty_publish_keeps_the_open_version_even_at_a_full_quota() {
 }
 
 #[test]
-fn a_replacement_by_far_fewer_mutable_rows_warns() {
+fn a_replacement_by_far_fewer_mutable_rows_is_noticed() {
     let (fleet, client) = saved();
     fleet.ok("export t t.npz");
     train(&client, "t", 0..1000, 2);
+    let planned = fleet.ok("snapshot restore shared --replace --dry-run");
+    assert_contains!(planned["warnings"], "100 rows, and had 1,000");
     for line in [
-        "snapshot restore shared --replace --dry-run",
         "import t t.npz --replace --dry-run",
         "import t t.npz --replace",
     ] {
-        assert_contains!(fleet.ok(line)["warnings"], "100 rows, and had 1,000");
+        fleet.refused(line, &["100 rows, under half of its 1000"]);
+        assert_contains!(fleet.ok(&format!("{line} --force"))["warnings"], "100 rows");
     }
 }
 

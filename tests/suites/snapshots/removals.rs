@@ -5,7 +5,8 @@ use super::*;
 const NEW: &str = "--kind hashed --dtype f32 --dim 1 --optimizer sgd --shards 4";
 
 fn said(fleet: &Fleet, line: &str) -> String {
-    fleet.mneme().ok(line).stdout
+    let output = fleet.mneme().ok(line);
+    output.stdout + &output.stderr
 }
 
 #[test]
