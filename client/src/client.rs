@@ -21,7 +21,8 @@ use crate::config::ClientConfig;
 use crate::create_options::CreateOptions;
 use crate::error::ClientError;
 use crate::limits::{
-    LAST_REPORT_WITHIN, LONG_WORK_MAX, PROGRESS_POLL_INTERVAL, SAVE_FACTOR, made_within,
+    LAST_REPORT_WITHIN, LONG_WORK_MAX, PROGRESS_POLL_INTERVAL, SAVE_FACTOR, SAVE_SYNCS_WITHIN,
+    made_within,
 };
 use crate::options::ChangeReport;
 use crate::push::PushOrder;
@@ -304,7 +305,9 @@ impl Client {
             restore_id,
             keeps_rows: kept_bytes.is_some(),
         };
-        let saving = kept_bytes.map_or(Duration::ZERO, |bytes| SAVE_FACTOR * made_within(bytes));
+        let saving = kept_bytes.map_or(Duration::ZERO, |bytes| {
+            SAVE_SYNCS_WITHIN + SAVE_FACTOR * made_within(bytes)
+        });
         let reset = |deadline| async move {
             let served = async {
                 let map = self.0.cluster.ask_map(request, deadline).await?;

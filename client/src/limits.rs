@@ -30,6 +30,10 @@ pub const fn made_within(bytes: u64) -> Duration {
 /// Nodes get this multiple of [`made_within`] to write mutable rows to disk, or to read them back.
 pub(crate) const SAVE_FACTOR: u32 = 4;
 
+/// The time that nodes get in addition to write a table's mutable rows. Each shard takes a few
+/// syncs, however small it is.
+pub(crate) const SAVE_SYNCS_WITHIN: Duration = Duration::from_mins(1);
+
 /// Nodes get this multiple of [`made_within`] to create a cache. A cache often takes most of a
 /// node's memory, which the kernel must first reclaim from the page cache.
 pub(crate) const CACHE_CREATION_FACTOR: u32 = 4;

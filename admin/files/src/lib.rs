@@ -268,7 +268,7 @@ pub fn named_files(path: &Path) -> Vec<PathBuf> {
     names.iter().map(|name| path.with_file_name(name)).collect()
 }
 
-/// The fault of a folder with two checkpoints, as transformers leaves when it saves over an older one.
+/// The fault of a folder with two checkpoints, as transformers leaves when it saves over one.
 #[doc(hidden)]
 #[must_use]
 pub fn unlisted_model(folder: &Path) -> Option<String> {

@@ -456,13 +456,14 @@ impl Import {
                 }
                 Ok(non_finite)
             });
-        if stored.is_err() && !mark.put_back(client, &self.name) && mark.is_lost(client, &self.name)
-        {
+        let is_put_back = stored.is_err() && mark.put_back(client, &self.name);
+        if stored.is_err() && !is_put_back && mark.is_lost(client, &self.name) {
             return Err(Refusal::taken_over(&table.spec()).into());
         } else if stored.is_err() && self.create {
             bulk::drop_if_unpublished(client, &self.name, &table, mark);
         }
-        if let Some(kept) = kept
+        // Whoever clears the mark also deletes the kept rows.
+        if let Some(kept) = kept.filter(|_| !is_put_back)
             && let Err(error) = stored
         {
             return Err(kept.undo_rows(client, &name, error));

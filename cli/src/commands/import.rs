@@ -71,8 +71,8 @@ pub struct ImportCommand {
     /// Leave out rows with a null or an unreadable cell, and count them.
     #[arg(long)]
     skip_bad_rows: bool,
-    /// Replace all rows of the mutable table. The nodes keep the old ones on disk until the import is
-    /// complete, so a failure or `table rollback` brings them back.
+    /// Replace all rows of the mutable table. The nodes keep the old ones on disk until the import
+    /// is complete, so a failure or `table rollback` brings them back.
     #[arg(long)]
     replace: bool,
     /// Store nothing; print what would be taken, and the first rows.

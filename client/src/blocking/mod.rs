@@ -8,9 +8,9 @@
 //! not use or drop it within an async runtime.
 //!
 //! The methods are those of the async types. A call that waits also fails with
-//! [`ClientError::Interrupted`] if [`ClientConfig::interrupt`] asks for that. Only [`Client::close`]
-//! and the calls that end a [`Loader`] cannot be interrupted. A load cannot be finished after one of
-//! its calls was interrupted.
+//! [`ClientError::Interrupted`] if [`ClientConfig::interrupt`] asks for that. Only
+//! [`Client::close`] and the calls that end a [`Loader`] cannot be interrupted. A load cannot be
+//! finished after one of its calls was interrupted.
 
 // `#[mneme_macros::blocking]` generates most methods from the async `impl` blocks. This module has
 // only those whose signature or behaviour differs.

@@ -27,7 +27,7 @@ impl Table {
     /// before it is released. Push sessions of the mutable table have ended. Needs the grant
     /// `admin`.
     ///
-    /// A mutable table that an import with `replace` has left incomplete gets its earlier rows back.
+    /// A table that an import with `replace` has left incomplete gets its earlier rows back.
     ///
     /// # Errors
     /// [`Refusal::TableState`] if the rows were released or a shard of them is missing, and

@@ -4,7 +4,7 @@
 //! its copy under that id for as long as `TableOptions::replaced` is set.
 //!
 //! An import that empties a table gives its copies new ids, so `TableOptions::kept` has the old
-//! ones. A rollback lists those again, and the nodes read the rows from their files in the same way.
+//! ones. A rollback lists those again, and the nodes read their files in the same way.
 
 use mneme_proto::control::{Change, TableRef};
 use mneme_proto::ids::{CopyId, Epoch, TableId};

@@ -466,7 +466,12 @@ class VersionJob:
     def shard_of(self, keys: Any) -> npt.NDArray[np.int32]: ...
     def writer(self, shards: list[int]) -> TaskWriter: ...
     def commit(
-        self, link: Link, receipts: list[str], deleted: Any, meaning: tuple[bool, list[str]], force: bool
+        self,
+        link: Link,
+        receipts: list[str],
+        deleted: Any,
+        meaning: tuple[bool, list[str]],
+        force: bool,
     ) -> str: ...
     def abort(self, link: Link) -> None: ...
 

@@ -240,7 +240,9 @@ class VersionJob:
             choices |= own
         return Receipt(count, writer.finish(), choices)
 
-    def commit(self, receipts: Iterable[Receipt], *, delete_keys: Any = None, force: bool = False) -> files.Imported:
+    def commit(
+        self, receipts: Iterable[Receipt], *, delete_keys: Any = None, force: bool = False
+    ) -> files.Imported:
         """Publishes the rows of these receipts, all or nothing, and removes the job's files.
 
         A job with `merge=True` also deletes the keys `delete_keys`, or those that an earlier

@@ -148,7 +148,12 @@ def with_state(table, path):
 
 @pytest.mark.parametrize(
     "options",
-    [{}, {"replicas": 2}, {"durability": "memory"}, {"kind": "dense", "rows": 40_000, "init": "normal:0:1"}],
+    [
+        {},
+        {"replicas": 2},
+        {"durability": "memory"},
+        {"kind": "dense", "rows": 40_000, "init": "normal:0:1"},
+    ],
     ids=["plain", "replicas", "memory", "dense"],
 )
 def test_a_killed_replacement_rolls_back(tmp_path, options):

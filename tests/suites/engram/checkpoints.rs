@@ -205,7 +205,7 @@ fn the_end_of_text_rule_survives_imports_copies_and_restarts() {
         ));
     }
     assert!(warns(&format!(
-        "snapshot restore {folder}/new --as old --replace"
+        "snapshot restore {folder}/new --as old --replace --force"
     )));
     let row = "--dtype f32 --dim 2";
     let numbers = run(&format!(

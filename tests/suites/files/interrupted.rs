@@ -118,6 +118,10 @@ fn an_interrupted_replacement_loses_no_backup_and_can_be_repeated() {
             },
         );
     stored.unwrap_err();
+    assert_eq!(Rows::open(&fleet.client(), "t").pull(&[99]), [1.0]);
+
+    // So a kill leaves the table.
+    client.reset_and_keep("t", 7, Some(0)).unwrap();
     assert!(is_marked(&fleet));
     assert_eq!(fleet.mneme().run(back_up).code, 1);
     fleet.ok("snapshot restore ./backups --table t --as saved");
@@ -144,7 +148,10 @@ fn an_import_neither_completes_nor_drops_a_table_that_another_has_taken() {
     let client = fleet.client();
     write_filled_npy(&fleet.path("rows.npy"), &[100, 1], 1.0);
     let import = || Import::new("t", fleet.path("rows.npy"));
-    for first in [import().create(true), import().replace(true)] {
+    for (first, had_rows) in [
+        (import().create(true), false),
+        (import().replace(true), true),
+    ] {
         let mut second = Some(import().replace(true));
         let stored = first.check(&client).unwrap().store(&mut |_| {
             // The second import empties the table, and is interrupted.
@@ -167,7 +174,7 @@ fn an_import_neither_completes_nor_drops_a_table_that_another_has_taken() {
             line.contains("taken it over") && !line.contains("again"),
             "{line}"
         );
-        assert!(is_marked(&fleet));
+        assert_eq!(is_marked(&fleet), !had_rows);
         fleet.ok("import t rows.npy --replace");
     }
 }

@@ -14,8 +14,11 @@ const DIM: usize = 4096;
 /// Publishes a version in which every element is the version's number of rows.
 fn publish(site: &Site, rows: usize, more: &[&str]) {
     write_filled_npy(&site.path("v.npy"), &[rows, DIM], rows as f32);
-    site.mneme
-        .ok(&[&["import", "t", &site.text("v.npy"), "--seal"], more].concat());
+    site.mneme.ok(&[
+        &["import", "t", &site.text("v.npy"), "--seal", "--force"],
+        more,
+    ]
+    .concat());
 }
 
 fn first_elements(table: &Table, keys: &[u64]) -> Result<Vec<f32>, ClientError> {
@@ -48,7 +51,7 @@ fn a_version_has_its_own_number_of_rows() {
     );
     publish(&site, 2, &["--no-publish"]);
     assert_eq!(site.mneme.json("table describe t")["rows"], 300);
-    site.mneme.ok("table publish t");
+    site.mneme.ok("table publish t --force");
     site.mneme.refused(1, "pull t --keys 2", &["has 2 rows"]);
     site.dev.stop_all();
     site.dev.start_all();

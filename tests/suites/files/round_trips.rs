@@ -139,7 +139,7 @@ fn tables_without_rows() {
         &site,
         &site.text("in.safetensors"),
         &formats,
-        &["--create", "--seal"],
+        &["--create", "--seal", "--force"],
     );
     assert_eq!(read_safetensors(&site.path("out.safetensors")), tensors);
 }
