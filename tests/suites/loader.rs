@@ -111,7 +111,7 @@ impl<'a> Case<'a> {
     }
 
     fn import(&self, name: &str, stamp: f32) -> u64 {
-        let import = Import::new(name, self.file(stamp)).seal(true);
+        let import = Import::new(name, self.file(stamp)).seal(true).force(true);
         let is_new = self.client.table(name).is_err();
         import.create(is_new).run(&self.client).unwrap().generation
     }
