@@ -247,7 +247,7 @@ def test_a_signal_ends_a_publish_at_a_silent_node(tmp_path):
         client.tenants.set("default", rows_per_s=4000)
         with start(nodes.config, "table", "publish", "live", "--from", "t") as job:
             try:
-                until(lambda: len(client.list_tables()) == 2)
+                until(lambda: list(tmp_path.glob("n0.data/tables/*"))[1:])
                 nodes.processes["n0"].send_signal(signal.SIGSTOP)
                 job.send_signal(signal.SIGTERM)
                 assert "interrupted" in job.communicate(timeout=20)[1]
