@@ -343,6 +343,8 @@ pub(crate) struct MergedRows<'a> {
     merged: Merged,
     /// The rows with a NaN or an infinity that the nodes copy from the base.
     kept_non_finite: u64,
+    /// Those, and the ones among the changes.
+    pub(super) non_finite_rows: u64,
     errors: Errors,
     /// The digest of the rows from which the new version counts as converted.
     pub(crate) source_digest: Option<u64>,
@@ -399,6 +401,7 @@ impl<'a> MergedRows<'a> {
             gone_non_finite += base.non_finite_among(&keys, &gone)?;
         }
         let mut last_key = 0;
+        let mut new_non_finite = 0;
         let progress = RefCell::new(progress);
         let mut sort = |batch: &Batch<'_>| {
             let positions = base.positions(&batch.keys, *progress.borrow_mut())?;
@@ -427,6 +430,7 @@ impl<'a> MergedRows<'a> {
                 }
             }
             gone_non_finite += base.non_finite_among(&batch.keys, &gone)?;
+            new_non_finite += spec.schema.non_finite_rows(&batch.rows, stride);
             Ok(())
         };
         let shared = &mut |now| progress.borrow_mut()(now);
@@ -447,6 +451,7 @@ impl<'a> MergedRows<'a> {
         }
         let has_ids = spec.key_type == mneme_proto::schema::KeyType::String;
         let errors = changes.rows.converter.map(|own| own.conversion.errors);
+        let kept_non_finite = base.non_finite_rows.saturating_sub(gone_non_finite);
         Ok(Self {
             edits: edits.last_of_each()?,
             added: added.last_of_each()?,
@@ -457,7 +462,8 @@ impl<'a> MergedRows<'a> {
             },
             errors: errors.unwrap_or_default(),
             source_digest: None,
-            kept_non_finite: base.non_finite_rows.saturating_sub(gone_non_finite),
+            kept_non_finite,
+            non_finite_rows: kept_non_finite + new_non_finite,
             added_counts,
             merged,
             base,
@@ -556,6 +562,15 @@ impl VersionRows for MergedRows<'_> {
     fn merged(&self) -> Option<Merged> {
         // The loader requires the base of a merge to be the published version.
         Some(self.merged).filter(|_| !self.base.is_previous)
+    }
+
+    fn non_finite_rows(
+        &mut self,
+        _: &TableSpec,
+        _: bool,
+        _: OnProgress<'_>,
+    ) -> Result<u64, AdminError> {
+        Ok(self.non_finite_rows)
     }
 
     fn incoming(

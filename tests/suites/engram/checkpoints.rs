@@ -180,7 +180,7 @@ fn the_end_of_text_rule_survives_imports_copies_and_restarts() {
     let warns = |line: &str| {
         run(line)["warnings"]
             .to_string()
-            .contains("rule cannot change")
+            .contains("they need a new table")
     };
     assert!(!warns(&format!("engram import new {folder}")));
     let client = dev.client();
@@ -190,8 +190,13 @@ fn the_end_of_text_rule_survives_imports_copies_and_restarts() {
     };
     let as_released = CreateOptions::default().to_load(true).pad_ends_text(false);
     client.create_table_with(spec, as_released).unwrap();
-    assert!(warns(&format!("engram import old {folder}")));
-    assert!(warns("table publish old --from new"));
+    for line in [
+        &format!("engram import old {folder}"),
+        "table publish old --from new",
+    ] {
+        mneme.refused(1, line, &["they need a new table"]);
+        assert!(warns(&format!("{line} --force")));
+    }
     for name in ["new", "old"] {
         assert!(!warns(&format!("table publish {name}.copy --from {name}")));
         run(&format!("snapshot create {name} --to {folder}/{name}"));
@@ -200,7 +205,7 @@ fn the_end_of_text_rule_survives_imports_copies_and_restarts() {
         ));
     }
     assert!(warns(&format!(
-        "snapshot restore {folder}/new --as old --replace"
+        "snapshot restore {folder}/new --as old --replace --force"
     )));
     let row = "--dtype f32 --dim 2";
     let numbers = run(&format!(
@@ -331,9 +336,10 @@ fn rows_that_the_model_would_not_read_are_not_imported_silently() {
     warns(import("bytes --one-plane"), "NVFP4 and not 18 x u8");
 
     write_safetensors(&Path::new(&folder).join("model.safetensors"), &shards());
-    warns(import("stale"), "two checkpoints");
+    dev.refused(&import("stale"), &["two checkpoints"]);
+    dev.ok(&(import("stale") + "/model.safetensors.index.json"));
     let plain = format!("import head {folder} --create --tensor lm_head.weight");
-    warns(plain, "two checkpoints");
+    dev.refused(&plain, &["two checkpoints", "name one of those files"]);
     let export = format!("engram export stale {folder}/back --model {folder}");
     dev.refused(&export, &["two checkpoints"]);
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, CreateOptions, check_version_rows};
+use mneme_client::{ClientError, CreateOptions};
 use mneme_memory::StringIds;
 use mneme_proto::control::TableSummary;
 use mneme_proto::grant::Grant;
@@ -21,7 +21,7 @@ use mneme_snapshot::{StoredTable, group_of};
 use super::{Restore, fill};
 use crate::bulk::{ForeignSteps, NO_PATH, check_path, elements, quantize_remedy};
 use crate::capacity::{self, Growth};
-use crate::engram::other_rule;
+use crate::engram::check_rule;
 use crate::incomplete::{Mark, check_name, option, shrink_warning};
 use crate::limits::{LAST_USE_WAIT, SERVED_PULLS_PER_S};
 use crate::snapshots::{SnapshotError, Snapshots};
@@ -178,7 +178,13 @@ impl<'a> Target<'a> {
             }
         }
         // The loader checks this too, but only after other tables may have changed.
-        check_version_rows(name, stored.rows(), 0, version.min_rows)?;
+        let checks = version.checks();
+        match target.existing.as_ref().filter(|_| is_sealed) {
+            Some(table) if !target.is_gone => {
+                checks.rows(name, stored.rows(), table.replaced_by_version()?.rows)?
+            }
+            _ => checks.exempt_rows(name, stored.rows())?,
+        };
         if let Some(required) = restore.version.if_version {
             check_published(&target.spec, target.began.version, required.into())?;
         }
@@ -273,7 +279,11 @@ impl<'a> Target<'a> {
                 self.spec.full_name()
             ));
         }
-        let other_rule = other_rule(&table.map(), self.stored.pad_ends_text);
+        let other_rule = check_rule(
+            &table.map(),
+            self.stored.pad_ends_text,
+            restore.version.checks(),
+        )?;
         self.warnings.extend(other_rule);
         self.existing = Some(table);
         Ok(())

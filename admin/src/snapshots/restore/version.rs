@@ -27,6 +27,10 @@ impl VersionRows for StoredRows<'_> {
         self.source.rows()
     }
 
+    fn is_sent_from_here(&self) -> bool {
+        false
+    }
+
     fn incoming(
         &mut self,
         to: &TableSpec,
