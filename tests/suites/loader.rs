@@ -289,9 +289,7 @@ impl<'a> Case<'a> {
         }
 
         let version = self.reset();
-        if self.client.has_cluster_version(5).unwrap() {
-            self.meet_erasures();
-        }
+        self.meet_erasures();
         let min_rows = ROWS as u64 + 1;
         let checked = Options {
             is_checked: true,

@@ -17,6 +17,7 @@ use mneme_proto::bundle::BundleName;
 use mneme_proto::cache::not_for_caches;
 use mneme_proto::health::Sickness;
 use mneme_proto::map::TableState;
+use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 
 use crate::limits::ERASURE_ROUNDS_MAX;
 use crate::progress::OnProgress;
@@ -214,6 +215,7 @@ impl Erase {
 
     /// Opens all tables, each once, and checks that the client may erase their rows.
     fn open(&self, client: &Client, erased: &mut Erased) -> Result<Vec<Table>, AdminError> {
+        client.check_cluster_version("an erasure", CLUSTER_VERSION_FIFTH)?;
         let mut tables = Vec::new();
         for name in &self.tables {
             match name.split_once(':') {

@@ -25,6 +25,7 @@ use mneme_proto::publish::{Source, Switch, VersionNote, check_published};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 use mneme_proto::tenant::split_name;
+use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 
 use crate::capacity::{self, Incoming};
 use crate::definition::Meaning;
@@ -289,6 +290,8 @@ impl<'a> NewVersion<'a> {
         replaces_staged: bool,
         progress: OnProgress<'_>,
     ) -> Result<Loaded<'a>, AdminError> {
+        let client = self.client;
+        client.check_cluster_version("a new version", CLUSTER_VERSION_FIFTH)?;
         let rows = source.rows();
         let mut origin = self.origin.clone();
         if let Target::Existing(table, began) = &self.target {

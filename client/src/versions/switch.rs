@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use mneme_proto::control::CatalogueRequest;
 use mneme_proto::publish::Switch;
+use mneme_proto::refusal::Refusal;
 
 use crate::client::Client;
 use crate::cluster::done;
@@ -16,6 +17,15 @@ impl Client {
     #[doc(hidden)]
     pub async fn has_cluster_version(&self, version: u32) -> Result<bool, ClientError> {
         Ok(self.maintenance_status().await?.version >= version)
+    }
+
+    /// Refuses `what` unless the cluster has this version, or a later one.
+    #[doc(hidden)]
+    pub async fn check_cluster_version(&self, what: &str, version: u32) -> Result<(), ClientError> {
+        if self.has_cluster_version(version).await? {
+            return Ok(());
+        }
+        Err(Refusal::needs_cluster_version(what, version).into())
     }
 
     /// Publishes all these versions, or none.
