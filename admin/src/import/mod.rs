@@ -466,7 +466,7 @@ impl Import {
         if let Some(kept) = kept.filter(|_| !is_put_back)
             && let Err(error) = stored
         {
-            return Err(kept.undo_rows(client, &name, error));
+            return Err(kept.undo(client, &name, error));
         }
         match stored {
             Err(error) if self.replace => {

@@ -93,16 +93,8 @@ impl Replaced {
         Mark::empty_and_keep(client, name, self.restore_id, self.kept_bytes.unwrap_or(0))
     }
 
-    /// As [`Replaced::undo`], after rows were sent. A push without an outcome might still arrive
-    /// and change the restored rows, so the rollback is then left to the user.
-    pub(super) fn undo_rows(&self, client: &Client, name: &str, error: AdminError) -> AdminError {
-        match &error {
-            AdminError::Client { cause, .. } if !has_outcome(cause) => incomplete(name, error),
-            _ => self.undo(client, name, error),
-        }
-    }
-
     /// Rolls the table back if this import has emptied it, and adds the outcome to its `error`.
+    /// The import's pushes are fenced, so a late one cannot change the restored rows.
     pub(super) fn undo(&self, client: &Client, name: &str, error: AdminError) -> AdminError {
         match client.table(name) {
             Ok(table) if table.map().options.restore_id != self.restore_id => error,
@@ -112,14 +104,6 @@ impl Replaced {
             _ => incomplete(name, error),
         }
     }
-}
-
-/// Whether no row of a failed call is still on its way.
-const fn has_outcome(error: &ClientError) -> bool {
-    matches!(
-        error,
-        ClientError::Refused(_) | ClientError::PartlyRefused(_)
-    )
 }
 
 fn incomplete(name: &str, error: AdminError) -> AdminError {
