@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import numpy as np
 
@@ -20,7 +20,7 @@ T = TypeVar("T")
 Target = TypeVar("Target", bound=Table | str)
 
 #: An option for all tables of a call, or for each of them.
-PerTable = T | Mapping[Any, T]
+PerTable: TypeAlias = T | Mapping[Any, T]
 
 
 def pulls(
