@@ -27,6 +27,7 @@ fn what_format_8_added_opens() {
         table: erased,
         moves: Vec::new(),
         restore_id: 61,
+        keeps_rows: false,
     });
 
     let mut commands = recording.commands;

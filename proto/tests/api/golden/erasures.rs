@@ -52,6 +52,7 @@ fn tagged_fields() {
         archive(&CatalogueRequest::ResetTable {
             table: TableRef::Id(TABLE),
             restore_id: 9,
+            keeps_rows: false,
         }),
         archive(&BundleEdit::Begin {
             number: None,
