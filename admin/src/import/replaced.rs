@@ -40,15 +40,21 @@ impl Replaced {
         };
         let mut obstacle = None;
         if options.kept.is_some() {
-            // An earlier import was killed. If its nodes have lost the old rows, none is at stake.
-            replaced.before.rows = table.replaced_rows(None).ok().flatten().unwrap_or(0);
+            // An earlier import was killed.
+            replaced.before.rows = match table.replaced_rows(None) {
+                Err(error) if !import.version.force => {
+                    let what = "the earlier rows cannot be counted, which --force skips";
+                    return Err(AdminError::from(error).about(what));
+                }
+                counted => counted.ok().flatten().unwrap_or(0),
+            };
             replaced.kept_bytes = Some(0);
         } else if !options.restoring && table.state() != TableState::Loading {
             let report = table.describe()?;
             replaced.before.rows = report.rows;
-            // Without all shards there is no rollback.
-            let is_whole = report.state == TableState::Mutable && report.uncounted.is_empty();
-            if is_whole && report.rows > 0 {
+            if let Some(node) = report.uncounted.first() {
+                obstacle = Some(format!("node '{node}' does not answer"));
+            } else if report.state == TableState::Mutable && report.rows > 0 {
                 obstacle = cannot_keep(client, table, &report)?;
                 replaced.kept_bytes = obstacle.is_none().then_some(report.bytes);
             }
@@ -133,8 +139,12 @@ fn cannot_keep(
     }
     Ok(client.status()?.nodes.iter().find_map(|node| {
         let need = needs.get(&node.entry.node)? + KEPT_DISK_RESERVE_BYTES;
+        let disk = node.disk.as_ref()?;
+        if disk.unwritable {
+            return Some(format!("node '{}' cannot write its disk", node.entry.name));
+        }
         // Tenants see 0 free bytes.
-        let free = node.disk.as_ref()?.free_bytes;
+        let free = disk.free_bytes;
         (free > 0 && free < need).then(|| {
             let [need, free] = [need, free].map(bytes);
             format!(

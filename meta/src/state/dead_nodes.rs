@@ -30,14 +30,16 @@ impl State {
         found.map(|(index, _)| ShardIndex(index)).collect()
     }
 
-    /// The shards of a table that is being created which wait for a dead node.
+    /// The shards of a table that is being created which wait for a dead node, and may leave it. A
+    /// shard stays if only dead nodes have its kept rows, because they would delete those.
     #[must_use]
     pub fn shards_awaiting_dead_nodes(&self, table: &TableRecord) -> Vec<ShardIndex> {
         let is_awaited = |r: &ReplicaRecord| self.is_dead(r.node) && r.region(MUTABLE).is_none();
         let waits =
             |s: &ShardRecord| s.is_on_dead_nodes(&self.nodes) || s.members().any(is_awaited);
         let found = (0..).zip(&table.shards).filter(|(_, shard)| waits(shard));
-        found.map(|(index, _)| ShardIndex(index)).collect()
+        let found = found.map(|(index, _)| ShardIndex(index));
+        Vec::from_iter(found.filter(|shard| !self.lacks_kept_rows(table, shard.0 as usize)))
     }
 
     /// Moves the shards of a table that is being created off dead nodes. Their leases have expired,

@@ -403,6 +403,12 @@ impl TableRecord {
 
     /// Refuses another version of a protected table. A table without rows may get its first one.
     pub(super) fn check_replaceable(&self) -> Result<(), Refusal> {
+        if self.options.kept.is_some() {
+            return Err(self.wrong_state(
+                "an import has left it incomplete: get its earlier rows back with `mneme table \
+                 rollback`, or give them up with `mneme table reset`",
+            ));
+        }
         if self.loading {
             return Ok(());
         }

@@ -70,7 +70,7 @@ impl State {
             let Some(first) = replicas.first() else {
                 return Err(record.wrong_state(&format!(
                     "no live node has the earlier rows of shard {index}: start the nodes that \
-                     `mneme status` names, or import again"
+                     `mneme status` names, or give them up with `mneme table reset`"
                 )));
             };
             // No lease needs to end first, because nobody reads an incomplete table (I-3).
@@ -96,6 +96,13 @@ impl State {
             options.columns = kept.columns;
         });
         Ok(self.table_outcome(id))
+    }
+
+    /// Whether the table has kept rows, and only dead nodes have those of this shard.
+    pub(super) fn lacks_kept_rows(&self, table: &TableRecord, shard: usize) -> bool {
+        let kept = table.options.kept.as_ref();
+        let copies = kept.and_then(|kept| kept.copies.get(shard));
+        copies.is_some_and(|copies| copies.iter().all(|(node, _)| self.is_dead(*node)))
     }
 
     pub(super) fn release_mutable(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {

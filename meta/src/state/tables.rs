@@ -198,6 +198,13 @@ impl State {
             return Err(record.wrong_state(remedy));
         }
         record.check_in_memory()?;
+        let mut shards = 0..record.shards.len();
+        if restore_id != 0 && shards.any(|shard| self.lacks_kept_rows(record, shard)) {
+            return Err(record.wrong_state(
+                "dead nodes have its earlier rows: start the nodes that `mneme status` names, or \
+                 give those rows up with `mneme table reset`",
+            ));
+        }
         let id = record.id;
         let mark = |record: &mut TableRecord| {
             if restore_id != 0 {

@@ -202,6 +202,38 @@ def test_a_rollback_takes_no_empty_copy_for_a_lost_file(tmp_path, replicas):
             assert with_state(table, tmp_path / "rows.npz") == before
 
 
+def test_no_command_drops_the_rows_of_a_dead_node_or_kept_ones(tmp_path):
+    path, small = save(tmp_path / "new.npz", 40_000, 2, dim=256), tmp_path / "small.npz"
+    with Nodes(tmp_path, 2) as nodes, mneme.connect(nodes.config, deadline=60) as client:
+
+        def refused_while_n0_is_dead(why):
+            nodes.kill("n0")
+            until(lambda: any(node["state"] == "dead" for node in client.status()["nodes"]))
+            with pytest.raises(mneme.MnemeError, match=why):
+                client.import_file("t", path, replace=True)
+            nodes.start("n0")
+
+        table = trained(client)
+        before = with_state(table, tmp_path / "rows.npz")
+        refused_while_n0_is_dead("'n0' does not answer")
+        assert with_state(table, tmp_path / "rows.npz") == before
+        with replacing(nodes, client, path):
+            pass
+        refused_while_n0_is_dead("dead nodes have its earlier rows")
+        with pytest.raises(mneme.TableStateError, match="table rollback"):
+            client.import_file("t", path, seal=True)
+        table.rollback()
+        assert with_state(table, tmp_path / "rows.npz") == before
+
+        with replacing(nodes, client, path):
+            pass
+        nodes.kill("n0")
+        shutil.rmtree(next(tmp_path.glob("n0.data/tables/*/replaced")))
+        nodes.start("n0")
+        with pytest.raises(mneme.MnemeError, match="cannot be counted"):
+            client.import_file("t", save(small, 3, dim=256), replace=True)
+
+
 def test_a_stopped_replacement_gives_the_old_rows_back(cluster, name, tmp_path):
     cluster.import_file(name, save(tmp_path / "old.npz", ROWS), create=True)
     table, path = cluster.table(name), save(tmp_path / "new.npz", 2_000_000, 2)
