@@ -561,7 +561,7 @@ impl VersionRows for MergedRows<'_> {
 
     fn merged(&self) -> Option<Merged> {
         // The loader requires the base of a merge to be the published version.
-        Some(self.merged).filter(|_| !self.base.is_previous)
+        (!self.base.is_previous).then_some(self.merged)
     }
 
     fn non_finite_rows(

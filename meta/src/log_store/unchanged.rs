@@ -92,9 +92,12 @@ impl LockedFile {
 struct Overlay {
     file: File,
     file_bytes: u64,
-    /// The length, and each write with its offset, the oldest first.
-    changes: Mutex<(u64, Vec<(u64, Vec<u8>)>)>,
+    /// The length, and the writes, the oldest first.
+    changes: Mutex<(u64, Vec<Written>)>,
 }
+
+/// An offset, and the bytes there.
+type Written = (u64, Vec<u8>);
 
 impl StorageBackend for Overlay {
     fn len(&self) -> io::Result<u64> {

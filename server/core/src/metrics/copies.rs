@@ -48,6 +48,12 @@ pub struct CopyMetrics {
     made_whole: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
+impl Default for CopyMetrics {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl CopyMetrics {
     /// Counters at zero.
     pub fn new() -> Self {

@@ -22,6 +22,12 @@ pub struct ScrubMetrics {
     pub repaired: Counter,
 }
 
+impl Default for ScrubMetrics {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl ScrubMetrics {
     /// Counters at zero.
     pub fn new() -> Self {
