@@ -207,7 +207,6 @@ impl Client {
         settings.set_tier(&mut spec, wanted.tier);
         // An optimizer implies a mutable table, which the tier `disk` refuses.
         let to_load = options.to_load || settings.on_disk && spec.optimizer == Optimizer::None;
-        let pad_ends_text = settings.pad_ends_text;
         // Every retry carries the same request id, so only one table is created.
         let request = CatalogueRequest::CreateTable {
             request: mneme_host::random(),
@@ -243,13 +242,6 @@ impl Client {
             self.0.open_served(&map, deadline).await
         }?;
         table.fence = options.restoring.then_some(0);
-        if pad_ends_text && !table.map().options.pad_ends_text {
-            tracing::warn!(
-                "table '{}' does not record that n-grams begin anew after the end-of-text id: only \
-                 one that is created after `mneme cluster finalize` does",
-                spec.full_name()
-            );
-        }
         Ok(table)
     }
 

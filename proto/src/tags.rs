@@ -83,6 +83,7 @@ pub(crate) type PairQos = Tag<41>;
 pub(crate) type NodeIsFull = Tag<42>;
 pub(crate) type ReplacedMark = Tag<43, 5>;
 pub(crate) type ErasureLoads = Tag<50, 6>;
+pub(crate) type ErasedFrom = Tag<51, 6>;
 pub(crate) type ResetKeepsRows = Tag<56, 6>;
 pub(crate) type Kept = Tag<57, 6>;
 

@@ -126,7 +126,8 @@ fn cannot_keep(
     report: &TableReport,
 ) -> Result<Option<String>, ClientError> {
     if !client.has_cluster_version(CLUSTER_VERSION_SIXTH)? {
-        return Ok(Some("that needs cluster version 6".into()));
+        let why = "that needs cluster version 6, which `mneme cluster finalize` sets";
+        return Ok(Some(why.into()));
     }
     let map = table.map();
     let record_bytes = u64::from(map.spec.row_bytes() + map.spec.state_bytes()) + 8;

@@ -203,7 +203,7 @@ impl Table {
             return Ok(Vec::from_iter(checks.exempt_rows(&name, new.rows)?));
         }
         let mut warnings = Vec::new();
-        if staged.generation < map.generation {
+        if staged.generation < map.options.first_number(map.generation) {
             warnings.extend(checks.fail(format!(
                 "staged version {} of table '{name}' is older than its published version {}",
                 staged.generation, map.generation

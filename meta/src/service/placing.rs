@@ -128,6 +128,7 @@ impl Member {
         (options.erased_ms, options.reset_at, options.restore_id) = (0, 0, 0);
         options.sources.clear();
         options.erasure_loads.clear();
+        options.erased_from.clear();
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
         let placed = self.leader.read(|view| {

@@ -328,6 +328,11 @@ impl TableRecord {
 
     /// Makes the version `to` of an erasure count as the version `from` that it replaces.
     fn pass_notes(&mut self, from: TableGeneration, to: TableGeneration) {
+        // Erasures mark their loads from cluster version 6 on, which this note needs too.
+        if self.options.erasure_loads.contains(&to) {
+            let first = self.options.first_number(from);
+            self.options.erased_from.insert(to, first);
+        }
         let notes = &mut self.options.version_notes;
         let published_ms = notes.get(&from).and_then(|note| note.published_ms);
         notes.entry(to).or_default().published_ms = published_ms;
@@ -342,10 +347,13 @@ impl TableRecord {
     /// Keeps only the notes that say something about a version that the table has.
     pub(super) fn forget_notes_of_ended_versions(&mut self) {
         (self.options.erasure_loads).retain(|load| self.loads.contains(load));
+        let served = [self.generation, self.previous];
+        (self.options.erased_from)
+            .retain(|version, _| served.contains(version) || self.loads.contains(version));
         self.options.version_notes.retain(|version, note| {
             let is_loaded = self.loads.contains(version);
             note.base = note.base.filter(|_| is_loaded);
-            let is_kept = is_loaded || [self.generation, self.previous].contains(version);
+            let is_kept = is_loaded || served.contains(version);
             is_kept && *note != VersionNote::default()
         });
     }

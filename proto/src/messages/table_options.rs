@@ -131,6 +131,11 @@ pub struct TableOptions {
     #[rkyv(with = crate::tags::ErasureLoads)]
     #[serde(default, with = "crate::tags::ErasureLoads")]
     pub erasure_loads: BTreeSet<TableGeneration>,
+    /// For each version that erasures have written, the number that its rows were first published
+    /// under. Only the catalogue sets them.
+    #[rkyv(with = crate::tags::ErasedFrom)]
+    #[serde(default, with = "crate::tags::ErasedFrom")]
+    pub erased_from: BTreeMap<TableGeneration, TableGeneration>,
     /// The most nodes that each copy of a new table with a given number of shards is spread over,
     /// or 0. It is a hint, and is not stored.
     #[rkyv(with = crate::tags::NodesMax)]
@@ -158,6 +163,12 @@ pub struct TableOptions {
 }
 
 impl TableOptions {
+    /// The number that this version had before erasures rewrote it.
+    #[must_use]
+    pub fn first_number(&self, version: TableGeneration) -> TableGeneration {
+        *self.erased_from.get(&version).unwrap_or(&version)
+    }
+
     /// The name under which `SetTable` changes [`TableOptions::protected`].
     pub const PROTECT: &str = "protect";
     /// The value of [`TableOptions::PROTECT`] for [`TableOptions::protected_from_drop`].

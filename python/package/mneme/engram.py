@@ -96,21 +96,14 @@ def create_table(client: Client, name: str, geometry: Geometry, **options: Any) 
     `options` are those of `Client.create_table`, such as `dim` and `dtype`. For rows that are there
     already `import_checkpoint` is the faster way.
     """
-    return _create_table(client, name, geometry.numbers(), geometry.model, options)
+    return _create_table(client, name, geometry.numbers(), options)
 
 
 def _create_table(
-    client: Client, name: str, numbers: dict[str, Any], model: str, options: dict[str, Any]
+    client: Client, name: str, numbers: dict[str, Any], options: dict[str, Any]
 ) -> Table:
     rows = sum(layer["rows"] for layer in numbers["layers"])
-    table = client.create_table(name, "dense", rows=rows, engram=numbers, **options)
-    if model == "qwen4-exp" and not table.describe().get("pad_ends_text"):
-        warnings.warn(
-            f"table '{name}' does not record that n-grams begin anew after the end-of-text id: "
-            "only one that is created after `mneme cluster finalize` does",
-            stacklevel=3,
-        )
-    return table
+    return client.create_table(name, "dense", rows=rows, engram=numbers, **options)
 
 
 def import_checkpoint(

@@ -42,7 +42,7 @@ def create_table(client: Client, name: str, config: Any, **options: Any) -> Tabl
         "dim": text.ple_embed_dim // ((text.ngram_size - 1) * text.heads_per_ngram),
         "init": f"normal:0:{text.initializer_range}",
     }
-    return engram._create_table(client, name, numbers, "qwen4-exp", {**defaults, **options})
+    return engram._create_table(client, name, numbers, {**defaults, **options})
 
 
 def from_pretrained(

@@ -197,6 +197,22 @@ def test_an_erasure_keeps_the_rollback(cluster, name, tmp_path, ids, form):
     assert column(table, keys[:6]) == [9, 9, 0, 9, 9, 9]
 
 
+def test_a_staged_version_stays_newer_than_the_one_that_an_erasure_rewrites(
+    cluster, name, tmp_path
+):
+    for value, keys in (1, [5, 6, 7, 8]), (2, [1, 5, 6]):
+        np.savez(tmp_path / "rows.npz", keys=keys, values=np.full((len(keys), 1), value, "f4"))
+        first = value == 1
+        cluster.import_file(
+            name, tmp_path / "rows.npz", seal=True, create=first, no_publish=not first
+        )
+    table = cluster.table(name)
+    for key in 7, 8:
+        table.erase([key])
+    table.publish()
+    assert column(table, [1, 5, 7]) == [2, 2, 0]
+
+
 def test_without_room_the_rollback_goes_only_on_request(tmp_path):
     keys, rows = np.arange(40_000), np.ones((40_000, 64), np.float32)
     with mneme.dev(memory="dram:32MiB", nodes=1) as cluster:

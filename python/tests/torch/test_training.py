@@ -301,11 +301,31 @@ def test_ranks_outside_the_optimizers_group_load_by_place(create, tmp_path):
     ranks = mock.Mock(size=4, rank=0, gather=lambda own: [own] * 4)
     with mock.patch.object(mneme.torch.ranks.Ranks, "of", return_value=ranks):
         saved.sources[0].gradient.pusher.learn([places.entries(saved)])
-        with pytest.warns(UserWarning, match="the same process_group"):
+        with pytest.raises(mneme.InvalidError, match="the same process_group"):
             mneme.torch.save(saved, tmp_path)
+        ranks.size = 1
+        mneme.torch.save(saved, tmp_path)
+        ranks.size = 4
         for ranks.rank in (2, 0):
             mneme.torch.load(loaded, tmp_path)
     assert torch.equal(loaded([1]), saved([1]))
+
+
+def test_a_load_fails_if_another_ranks_table_would_get_no_rows(create, tmp_path):
+    model, other = mneme.torch.Embedding(create()), create()
+    mneme.torch.save(model, tmp_path)
+
+    def gather(own):
+        """The second rank wants the same rows in another table."""
+        is_names = isinstance(own, tuple) and isinstance(own[0], dict)
+        return [own, (dict.fromkeys(own[0], other.name), own[1]) if is_names else own]
+
+    ranks = mock.Mock(size=2, rank=0, gather=gather)
+    with mock.patch.object(mneme.torch.ranks.Ranks, "of", return_value=ranks):
+        with pytest.raises(mneme.InvalidError, match="of other ranks: strict=False"):
+            mneme.torch.load(model, tmp_path)
+        with pytest.warns(UserWarning, match="they stay as they are"):
+            mneme.torch.load(model, tmp_path, strict=False)
 
 
 def test_a_table_that_was_lost_is_loaded(server):

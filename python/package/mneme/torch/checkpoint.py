@@ -144,10 +144,9 @@ def _known_tables(pushers: set[Pusher], ranks: Ranks) -> dict[str, Any]:
     by_rank: list[list[places.Entry]] = [[] for _ in range(size)]
     for pusher in pushers:
         if len(pusher.entries) != ranks.size:
-            warnings.warn(
-                "the checkpoint lacks tables that only ranks outside the optimizer's process group "
-                "have: give save and the optimizer the same process_group",
-                stacklevel=3,
+            raise InvalidError(
+                "the checkpoint would lack tables that only ranks outside the optimizer's process "
+                "group have: give save and the optimizer the same process_group"
             )
         for own, known in zip(by_rank, pusher.entries):
             own += [{**entry, "steps": pusher.steps[entry["name"]]} for entry in known]
@@ -556,6 +555,8 @@ def _names_to_restore(
     names = {old: new for own in reversed(by_rank) for old, new in own.items()}
     if lacking := {new for own in by_rank for new in own.values()} - set(names.values()):
         line = f"{folder} has no rows for the tables {sorted(lacking)} of other ranks"
+        if strict:
+            raise InvalidError(f"{line}: strict=False leaves them as they are")
         warnings.warn(f"{line}: they stay as they are", stacklevel=3)
     unused = {entry["name"] for entry in _all_entries(saved)} - set(names)
     if unused and strict and not places.sources(model, sealed=True):
