@@ -10,7 +10,7 @@ use std::process::Command;
 
 use mneme_tests::limits::short_or_soak;
 use mneme_tests::{Dev, Fleet};
-use mneme_tests::{Mneme, http};
+use mneme_tests::{Mneme, Process, http};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -357,6 +357,25 @@ async fn a_member_changes_no_file_while_an_older_process_runs() {
     let parts = ["version 4", "older release", "mneme cluster finalize"];
     tokio::task::block_in_place(|| Mneme::new().refused(1, &line, &parts));
     assert!(files() == before);
+}
+
+/// Such a catalogue would not record the erasure, so a job that overlaps it could undo it.
+#[test]
+#[ignore = "needs released binaries"]
+fn a_cluster_that_was_never_finalized_takes_no_erasure_or_version() {
+    let binary = PathBuf::from(std::env::var_os("MNEME_RELEASED").unwrap());
+    let data = unpack("0.6.0", "cluster");
+    let arguments = Dev::arguments(data.path(), &["--memory".into(), "dram:256MiB".into()]);
+    let mut dev = Process::of(&binary, "a released cluster", arguments);
+    dev.line("ready");
+    let config = data.path().join("client.toml");
+    for line in [
+        "table erase hashed --keys 1",
+        "table publish new --from hashed",
+    ] {
+        let line = format!("{line} --config {}", config.display());
+        Mneme::new().refused(1, &line, &["cluster version 5", "mneme cluster finalize"]);
+    }
 }
 
 /// Starts a node that can hold a cache on disk, and asks the commands of a record about bundles.
