@@ -15,7 +15,7 @@ use crate::state::command::{Move, Outcome};
 use crate::state::record::{MUTABLE, TableRecord};
 
 /// The last erasures of dropped tables, by their [`erased_name`], so that a restore can refuse. A
-/// new table of such a name inherits the erasure's time, and so does every later version of a bundle.
+/// new table of such a name inherits the erasure's time, as do the later versions of a bundle.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct DroppedErasures(BTreeMap<String, u64>);
 

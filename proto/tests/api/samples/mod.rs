@@ -262,10 +262,8 @@ fn by_name() -> TableRef {
 
 /// Every request to the catalogue.
 pub fn catalogue_requests() -> Vec<CatalogueRequest> {
-    let shard = ShardId {
-        table: TABLE,
-        shard: SHARD,
-    };
+    let (table, shard) = (TABLE, SHARD);
+    let shard = ShardId { table, shard };
     let report = |status| ShardReport {
         shard,
         epoch: EPOCH,
