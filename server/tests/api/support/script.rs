@@ -16,6 +16,7 @@ use mneme_proto::map_update::MapUpdate;
 use mneme_proto::recovery::NodeState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::tenant::{Claim, TenantRequest, TenantShares};
+use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 
 use super::{CLUSTER, TABLE};
 
@@ -76,7 +77,7 @@ pub async fn serve(link: Link, script: Arc<Mutex<Script>>) {
             }
             let answer = match script.lock().unwrap().answer(asked) {
                 answer if !is_wrapped || matches!(answer, CatalogueResponse::Refused(_)) => answer,
-                // A catalogue of cluster version 1 has no history.
+                // This catalogue keeps no history.
                 answer => CatalogueResponse::Followed(NodeReply {
                     lineage: Lineage::default(),
                     probe: Vec::new(),
@@ -171,7 +172,7 @@ impl Script {
                 assignments: self.assignments(vitals.assigned),
                 members: vec![],
                 roster: None,
-                version: 1,
+                version: CLUSTER_VERSION_FIFTH,
                 settings: Default::default(),
                 tenants: self.tenants.clone(),
             },
