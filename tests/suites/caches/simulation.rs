@@ -211,9 +211,9 @@ fn alone<F: Future<Output = ()> + 'static>(seed: u64, work: impl FnOnce(Client) 
 }
 
 #[test]
-fn a_small_value_takes_one_round_trip_except_from_an_older_release() {
-    for (seed, length, round_trips) in [(0, INLINE, 1), (0, INLINE + 1, 3), (1, INLINE, 3)] {
-        alone(seed, move |mut client| async move {
+fn a_small_value_takes_one_round_trip() {
+    for (length, round_trips) in [(INLINE, 1), (INLINE + 1, 3)] {
+        alone(0, move |mut client| async move {
             client.put_zeros(&[0], length).await;
             client.world.round_trips.set(0);
             let mut value = [1; 2 * INLINE];

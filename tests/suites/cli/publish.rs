@@ -50,7 +50,7 @@ fn a_publication_that_does_not_fit_changes_nothing() {
     let refused = |line: &str, said: &str| {
         mneme.refused(1, &format!("table publish {line}"), &[said]);
     };
-    refused("serve --from train", "has no rows");
+    refused("serve --from train", "would have 0 rows");
     train.assign(&[7], &[1.0]);
     mneme.ok("table publish serve --from train --cast f16");
     train.assign(&[8], &[1e6]);

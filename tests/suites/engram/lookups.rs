@@ -107,6 +107,7 @@ fn codes_and_scales_become_one_row() {
         "l1.codes,l15.codes",
         "--scale",
         "l1.scales,l15.scales",
+        "--force", // the rows have all bytes, including those of NaN
     ];
     for (table, more) in [("two", &[][..]), ("one", &["--one-plane"][..])] {
         let import = words(&["engram", "import", table, &file], &parameters("1,15"));

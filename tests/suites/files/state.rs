@@ -10,7 +10,7 @@ fn the_step_after_an_import_and_a_restart_is_the_same() {
         ("ftrl", "--kind dense --rows 3 --dtype f32"),
         (
             "rowwise_adagrad",
-            "--kind hashed --key-type string --dtype f16",
+            "--kind hashed --key-type string --dtype f16 --rounding nearest",
         ),
     ];
     let formats = ["npz", "safetensors", "parquet"];

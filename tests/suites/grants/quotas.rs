@@ -212,7 +212,8 @@ fn a_rollback_needs_room_for_its_string_ids() {
             .load(LoadRows::Keys(&[string_key("x")]), None)
             .unwrap();
         loader.put_strings(&["x"], &[0; 4]).unwrap();
-        loader.publish().unwrap();
+        let checks = mneme_client::VersionChecks::default().min_rows(1);
+        loader.publish_with(checks).unwrap();
     }
     assert_eq!(red.counted() >> 10, 2 * 2 * 12);
     assert!(red.attempt("table rollback a") && !red.attempt("table rollback b"));
