@@ -176,6 +176,7 @@ impl<'a> Case<'a> {
                 let restore = Restore::new(self.place())
                     .rename(None, name)
                     .replace(true)
+                    .allow_erased(true)
                     .seal(true);
                 with_options!(restore).run_with(client, progress)?.warnings
             }

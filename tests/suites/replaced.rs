@@ -168,7 +168,7 @@ fn a_protected_table_keeps_its_rows() {
     let dev = Dev::start_with(&[]);
     let (mneme, rows) = (dev.mneme(), trained(&dev, adagrad("t")));
     let file = dev.path("rows.csv");
-    std::fs::write(&file, "id,value\n1,0.5\n").unwrap();
+    std::fs::write(&file, "id,value\n1,0.5\n2,0.5\n").unwrap();
     let import = ["import", "t", file.to_str().unwrap(), "--seal"];
     mneme.ok(&[&import[..], &["--no-publish"]].concat());
     mneme.ok("table set t --protect");

@@ -125,7 +125,7 @@ fn sealed_bits_are_served_as_they_are() {
     write_safetensors(&path, &[tensor]);
     let file = path.to_str().expect("UTF-8");
     dev.mneme()
-        .ok(&["import", "odd", file, "--create", "--seal"]);
+        .ok(&["import", "odd", file, "--create", "--seal", "--force"]);
     let rows = Rows::open(&dev.client(), "odd");
     assert_eq!(bits(&rows.pull(&[0, 1])), odd);
 }
