@@ -77,15 +77,16 @@ impl PushQueue {
             table.pushes.acquire(PUSHES_MAX),
             self.in_flight.acquire(usize::MAX),
         );
-        let awaited = exit::Awaited::new();
-        if exit::has_begun() {
-            return Err(Error::other("the process is exiting: no push was queued"));
-        }
         let Push { mode, values, .. } = *push;
         let settings = push.settings.clone();
         mneme_client::check_room(1, size_of_val(push.keys) + push.bytes.len())?;
         let keys = push.keys.to_vec();
         let bytes = push.bytes.to_vec();
+        // After the copies, because a signal handler that exits on this thread would wait for it.
+        let awaited = exit::Awaited::new();
+        if exit::has_begun() {
+            return Err(Error::other("the process is exiting: no push was queued"));
+        }
         let inner = table.inner.to_async();
         let pushing = async move {
             let call = inner.push_with_settings(mode, &keys, values(&bytes), &settings);

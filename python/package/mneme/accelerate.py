@@ -27,7 +27,7 @@ class Accelerator(accelerate.Accelerator):
         self, *arguments: Any, erased_keys: Any = None, allow_erased: bool = False, **options: Any
     ) -> None:
         super().__init__(*arguments, **options)
-        self._erased = Erased(erased_keys, allow_erased)
+        self._erased = Erased.for_later(erased_keys, allow_erased)
         self.register_save_state_pre_hook(self._save_tables)
         self.register_load_state_pre_hook(self._load_tables)
 

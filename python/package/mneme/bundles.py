@@ -242,6 +242,7 @@ class OpenBundleVersion:
     def discard(self) -> None:
         """Gives the version up, and drops its tables. Its number is free again."""
         if not self._is_discarded:  # by now the number may be that of another attempt
+            self._pushes.wait()
             self._native.discard(self._options["bundle"], self.number)
         self._has_ended = self._is_discarded = True
 
@@ -394,6 +395,7 @@ class Bundles:
         """
         if keep < 0:
             raise InvalidError(f"keep is {keep}: give a number of versions")
+        self._pushes.wait()
         link = _mneme.BundleLink(self._link)
         report = link.prune(name, _seconds(idle), keep, [*with_mutable], dry_run)
         return dict(json.loads(report))
@@ -405,6 +407,7 @@ class Bundles:
         """
         if number != "all" and not isinstance(words.number(number), int):
             raise TypeError(f'number is {number!r:.60}: give a version number, or "all"')
+        self._pushes.wait()
         _mneme.BundleLink(self._link).remove(name, None if number == "all" else int(number))
 
     def describe_bundle(self, name: str) -> dict[str, Any]:

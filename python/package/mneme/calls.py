@@ -43,12 +43,13 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
     """A call under way. It has begun when you get it, whether it is awaited or not.
 
     `await` it (`asyncio.gather`, `create_task` and `wait_for` take it too), or call `result()` from
-    a thread without an event loop. Cancelling what awaits it gives the call up and disturbs no
-    other: a pull brings nothing, each part of a push is applied once or not at all.
+    a thread without an event loop. Cancelling what awaits it disturbs no other call. A pull
+    then brings nothing. A push goes on, and `flush` reports its error.
     """
 
     _asked = False
     _is_cancelled = False
+    _is_push = False
     _value: Any = _UNTAKEN
     _error: Exception | None = None
     _steps: Generator[Any, Any, T] | None = None
@@ -75,7 +76,7 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
         return self._end()
 
     def cancel(self) -> None:
-        """Cancels the call."""
+        """Cancels the call. Each part of a push is applied once or not at all."""
         self._is_cancelled = True
         self._job.cancel()
 
@@ -94,9 +95,9 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
         return value
 
     def _give_up(self) -> None:
-        """Cancels the call for a task that gets an exception, so `flush` need not report it."""
-        self._job.cancel()
-        self._asked = True
+        """Cancels a pull whose task ends. A push goes on: `asyncio.run` cancels all tasks."""
+        if not self._is_push:
+            self._job.cancel()
 
     def __await__(self) -> Generator[Any, Any, T]:
         try:
@@ -151,7 +152,7 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
         """For event loops."""
         if self._steps is not None:
             self._steps.close()
-            self._job.cancel()
+            self._give_up()
 
 
 def outcome(call: Call[Any]) -> Any:
@@ -200,7 +201,7 @@ class Pushes:
         if len(self._calls) >= self._full:
             self.is_empty()
             self._full = max(KEPT, 2 * len(self._calls))
-        self._calls[call] = table
+        self._calls[call], call._is_push = table, True
         queued, total = self._queued.setdefault(table, deque()), call._job.bytes + PUSH_BYTES
         with contextlib.suppress(IndexError):
             total += queued[-1][1]

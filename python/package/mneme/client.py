@@ -289,7 +289,7 @@ class Client(Bundles, Caches):
         for table, *_ in pushes:
             self._pushes.wait_for_room(table.name)
         shutdown.watch()
-        jobs = self._pushes.deferred.begin(self._link, pushes, deadline)
+        jobs = self._pushes.deferred.begin(self._link, pushes, deadline, shutdown.handles_sigterm)
         calls: list[Call[_mneme.Pushed]] = [Call(job) for job in jobs]
         for (table, *_), call in zip(pushes, calls):
             self._pushes.add(table.name, call)

@@ -13,7 +13,7 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from queue import SimpleQueue
 from typing import Any
@@ -150,12 +150,17 @@ class Deferred:
         self._waiting: dict[Future[Any], tuple[DeferredCall, set[str]]] = {}
 
     def begin(
-        self, link: _mneme.Link, pushes: Sequence[Any], deadline: float | None
+        self,
+        link: _mneme.Link,
+        pushes: Sequence[Any],
+        deadline: float | None,
+        must_begin: Callable[[], bool],
     ) -> Sequence[_mneme.Job | DeferredJob]:
-        """Begins a call's pushes now, unless that would hold up an event loop."""
+        """Begins a call's pushes now, unless that would hold up an event loop and they may wait."""
         names = [push[0].name for push in pushes]
         is_ready = all(push[0]._is_open() for push in pushes) and not self._before(names)
-        if is_ready or asyncio._get_running_loop() is None or not (queue := self._start()):
+        is_now = is_ready or asyncio._get_running_loop() is None or must_begin()
+        if is_now or not (queue := self._start()):
             return _mneme.begin_pushes(link, list(pushes), self.wait(link, names, deadline))
         call, waiting = DeferredCall(link, pushes, deadline), self._waiting
         jobs = [DeferredJob(call, at) for at in range(len(pushes))]

@@ -42,7 +42,7 @@ class Tables(pl.Callback):
     _erased = Erased()
 
     def __init__(self, *, erased_keys: Any = None, allow_erased: bool = False) -> None:
-        self._erased = Erased(erased_keys, allow_erased)
+        self._erased = Erased.for_later(erased_keys, allow_erased)
 
     def setup(self, trainer: pl.Trainer, pl_module: pl.LightningModule, stage: str) -> None:
         """Extends this trainer's strategy, because no hook of a callback learns a file's path."""

@@ -9,13 +9,16 @@ import atexit
 import contextlib
 import functools
 import os
+import signal
 import sys
 import warnings
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakSet
 
 from mneme import _mneme, green
 from mneme.calls import Pushes, not_confirmed
+from mneme.errors import MnemeError
 from mneme.snapshots import finish_snapshots
 
 if TYPE_CHECKING:
@@ -26,6 +29,9 @@ clients: WeakSet[Client] = WeakSet()
 
 #: Background pushes of clients that were garbage-collected.
 _left: set[Pushes] = set()
+
+#: Functions that finish other background work, and raise if it has failed.
+finishers: list[Callable[[], None]] = []
 
 #: The exit status that Python itself gives if it cannot flush its output.
 FAILED = 120
@@ -62,13 +68,22 @@ def _finish() -> bool:
     """Waits for all background work, until its deadlines or Ctrl-C. Returns whether it is done."""
     every = [client._pushes for client in _open_clients()] + list(_left)
     errors: list[object] = []
+    has_waited = False
     try:
+        for finish in finishers:
+            try:
+                finish()
+            except MnemeError as error:
+                errors.append(error)
         for pushes in every:
             pushes.wait()
+        has_waited = True
         errors += finish_snapshots(None)
     except BaseException as error:  # from the handler of a signal
         errors.append(f"the wait for background work was ended by {error!r}")
-    if calls := [call for pushes in every for call in pushes.take_unconfirmed()]:
+    calls = [call for pushes in every for call in pushes.take_unconfirmed()]
+    # Daemon threads may have begun more pushes, which end with them.
+    if calls := [call for call in calls if call._job.failed() or not has_waited]:
         errors.append(not_confirmed(calls))
     for why in errors:
         fail(why)
@@ -132,6 +147,11 @@ def watch() -> None:
     if _is_forked or "billiard" in sys.modules or (workers and workers.parent_process()):
         _is_watched = True
         _mneme.finish_pushes_at_sigterm()
+
+
+def handles_sigterm() -> bool:
+    """Whether SIGTERM ends this process once the pushes that have begun are done."""
+    return _is_watched and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 
 @functools.cache

@@ -111,7 +111,7 @@ class Trainer(transformers.Trainer):
         self, *arguments: Any, erased_keys: Any = None, allow_erased: bool = False, **options: Any
     ) -> None:
         super().__init__(*arguments, **options)
-        self._erased = Erased(erased_keys, allow_erased)
+        self._erased = Erased.for_later(erased_keys, allow_erased)
         self.add_callback(_ZeroGrad())
 
     def create_optimizer(self, *arguments: Any, **options: Any) -> Any:

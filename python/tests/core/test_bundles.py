@@ -28,6 +28,15 @@ def values(client, version):
     return [own[0, 0] for own in rows.values()]
 
 
+def test_a_discarded_version_waits_for_its_pushes(cluster, name):
+    with mneme.connect(cluster.config) as client:
+        version = client.begin_bundle(name)
+        table = client.create_table(f"{version.prefix}.users", dim=64, optimizer=None)
+        call = table.push_async(np.arange(200_000), np.ones((200_000, 64), "f4"), mode="assign")
+        version.discard()
+        assert call.done() and call.result()
+
+
 def test_a_label_is_followed_and_a_number_stays(cluster, name):
     publish(cluster, name, 1, note="step 1")
     live, pinned = cluster.bundle(f"{name}@live"), cluster.bundle(f"{name}@1")

@@ -267,6 +267,23 @@ def test_exit_with_daemon_threads_in_calls(table: mneme.Table, keys: str) -> Non
         assert (ended.code, ended.err) == (0, "")
 
 
+def test_a_daemon_thread_that_goes_on_pushing_fails_no_exit(table: mneme.Table) -> None:
+    program = """
+    has_pushed = threading.Event()
+    def push():
+        with contextlib.suppress(mneme.MnemeError):
+            while True:
+                table.push_async([901], [[0.0, 0.0]])
+                has_pushed.set()
+    import contextlib
+    threading.Thread(target=push, daemon=True).start()
+    has_pushed.wait()
+    print("ends", flush=True)
+    """
+    ended = run(table._client, BEGIN + program)
+    assert ended.code == 0, ended
+
+
 @pytest.mark.parametrize(("outcome", "code"), [("return", 0), ("deadline", 120), ("Ctrl-C", 120)])
 def test_exit_while_the_servers_are_silent(own_cluster, outcome: str, code: int) -> None:
     """The process waits for its push, and fails if that is not applied."""
@@ -324,13 +341,25 @@ def test_a_failure_that_the_program_has_not_seen_sets_its_status(table, end, cod
 
 
 WRITERS = """
-import mneme, multiprocessing, numpy as np, os, signal, sys
+import asyncio, mneme, multiprocessing, numpy as np, os, signal, sys
+async def write_in_a_task(table, part):
+    keys = np.arange(20_000) + part * 20_000
+    asyncio.create_task(table.push_async(keys, np.ones((20_000, 16)), mode="assign"))
+    await asyncio.sleep(0)
+def write_in_a_loop(table, part):
+    asyncio.run(write_in_a_task(table, part))
 def write(part):
     table = mneme.connect(deadline=60).table(sys.argv[1])
     table.push_async(np.arange(20_000) + part * 20_000, np.ones((20_000, 16)), mode="assign")
 if __name__ == "__main__" and sys.argv[2] in multiprocessing.get_all_start_methods():
     with multiprocessing.get_context(sys.argv[2]).Pool(2) as pool:
         pool.map(write, range(4))
+elif __name__ == "__main__" and sys.argv[2] in ("loop", "loops"):
+    tasks = [(mneme.connect(deadline=60).table(sys.argv[1]), part) for part in range(4)]
+    if sys.argv[2] == "loop":
+        sys.exit(any([write_in_a_loop(*task) for task in tasks]))
+    with multiprocessing.get_context("spawn").Pool(2) as pool:
+        pool.starmap(write_in_a_loop, tasks)
 elif __name__ == "__main__":
     if os.fork() == 0:
         if sys.argv[2] == "handler":
@@ -344,7 +373,8 @@ elif __name__ == "__main__":
 
 @pytest.mark.parametrize(
     ("how", "printed"),
-    [("fork", ""), ("spawn", ""), ("_exit", "0"), ("kill", "-15"), ("handler", "7")],
+    [(how, "") for how in ("fork", "spawn", "loop", "loops")]
+    + [("_exit", "0"), ("kill", "-15"), ("handler", "7")],
 )
 def test_a_child_that_is_ended_finishes_its_pushes(cluster, name, tmp_path, how, printed) -> None:
     table = cluster.create_table(name, dim=16, optimizer=None, durability="memory")

@@ -187,6 +187,22 @@ def overlapping(client, name, is_attached):
     return module, optimizer, step
 
 
+def test_a_last_overlapping_step_that_fails_sets_the_exit_status(cluster):
+    """The fork waits for the step, as the thread of ranks does, and so takes its error."""
+    program = """if True:
+        import mneme.torch, os, sys
+        table = mneme.connect(sys.argv[1]).create_table("last", dim=1, optimizer="sgd")
+        module = mneme.torch.Embedding(table)
+        optimizer = mneme.torch.Optimizer(module, lr=1, overlap=True)
+        module([1]).sum().mul(float("nan")).backward()
+        optimizer.step()
+        os.fork() or os._exit(0)
+    """
+    command = [sys.executable, "-c", program, cluster.config]
+    ended = subprocess.run(command, capture_output=True, text=True)
+    assert ended.returncode == 120 and "not finite" in ended.stderr, ended.stderr
+
+
 @pytest.mark.parametrize("is_attached", [False, True])
 def test_a_load_gives_up_the_overlapping_step_of_any_optimizer(cluster, tmp_path, is_attached):
     module, _, step = overlapping(cluster, f"given-up-{int(is_attached)}", is_attached)

@@ -252,6 +252,15 @@ def test_a_checkpoint_from_before_an_erasure_needs_its_keys(cluster, attach, tmp
     assert words.pull([1, 2]).tolist() == saved
 
 
+def test_rows_among_the_parameters_undo_no_erasure(cluster, attach, tmp_path):
+    mneme.torch.save(model := Model(), tmp_path)
+    attach(model)
+    words = cluster.table(f"{attach.prefix}.words")
+    words.erase([1])
+    with pytest.raises(mneme.TableStateError, match="allow_erased=True"):
+        mneme.torch.load(model, tmp_path, strict=False, erased_keys={words.name: [1]})
+
+
 @pytest.mark.parametrize("listed", [[], [4]])
 def test_another_optimizer_after_an_erasure_costs_no_loaded_rows(cluster, attach, tmp_path, listed):
     mneme.torch.save(train(*job(cluster, attach.prefix, "attach"), range(2)), tmp_path)

@@ -142,5 +142,9 @@ def test_a_checkpoint_from_before_an_erasure_needs_its_keys(cluster, tmp_path, f
     users.push([2], [[9] * 4], mode="assign")
     with pytest.raises(mneme.TableStateError, match="erased since"):
         load()
-    adapter(erased_keys={users.name: [3]})[1]()
+    _, load = adapter(erased_keys={users.name: [3]})
+    load()
     assert users.pull([2, 3]).tolist() == wanted
+    users.erase([2])
+    with pytest.raises(mneme.TableStateError, match="after erased_keys was given"):
+        load()

@@ -22,7 +22,7 @@ import torch
 
 from mneme import files
 from mneme.client import Client
-from mneme.errors import FileError, InvalidError, MnemeError, PushError
+from mneme.errors import FileError, InvalidError, MnemeError, PushError, TableStateError
 from mneme.torch import fence, places
 from mneme.torch.attached.rules import bind_loaded
 from mneme.torch.attached.stores import Rows
@@ -329,7 +329,7 @@ def load(
             _warn_of_unloaded(model, saved)
     erased = Erased(erased_keys if tables else None, allow_erased and not refuse_erased)
     if tables:
-        erased = _check_not_erased(model, folder, saved, names, ranks, erased)
+        erased = _check_not_erased(model, folder, saved, names, ranks, erased, strict)
     with together(ranks, "the checkpoint"):
         _load_process(model, folder, saved, state or {}, ranks, strict, tables, parameters)
         _load_entries(model, folder, saved, found)
@@ -366,6 +366,7 @@ def _check_not_erased(
     names: dict[str, str],
     ranks: Ranks | None,
     erased: Erased,
+    strict: bool,
 ) -> Erased:
     """Raises if the load would undo an erasure. Returns `erased` with its keys listed."""
     own = names, [source.table.name for source in places.sources(model).values()]
@@ -378,6 +379,15 @@ def _check_not_erased(
                 continue
             fault = f"names '{name}'" if name else "needs the table of its keys"
             raise InvalidError(f"erased_keys {fault}: name one of the model's tables, {known}")
+        for source in places.sources(model).values():
+            erased.check_current(source.table)
+        for name, own in attached(model):
+            is_plain = name in (saved["model"] or ()) and not strict and not erased.is_allowed
+            if is_plain and own.table()._erased_ms():
+                raise TableStateError(
+                    f"{folder} has the rows of table '{own.name}' among its parameters, and would "
+                    "bring erased rows back: give allow_erased=True, and erase them again"
+                )
         every = {old: new for own, _ in of_ranks for old, new in own.items()}
         if every and not (ranks and ranks.rank):
             _saved(model, folder, saved, erased).check_not_erased(every)

@@ -8,6 +8,7 @@ import os
 import threading
 from collections.abc import Iterable, Sequence
 
+from mneme import shutdown
 from mneme.errors import MnemeError
 from mneme.torch.pushes import Push, Pusher, unfinished
 from mneme.torch.ranks import Ranks, push_together
@@ -18,7 +19,14 @@ def _wait_for_all() -> None:
         pusher.wait()
 
 
+def _finish_all() -> None:
+    for pusher in set(unfinished.values()):
+        if isinstance(pusher, OverlappingPusher):
+            pusher.finish_last()
+
+
 os.register_at_fork(before=_wait_for_all, after_in_child=unfinished.clear)
+shutdown.finishers.append(_finish_all)
 
 
 class OverlappingPusher(Pusher):
@@ -34,6 +42,8 @@ class OverlappingPusher(Pusher):
         self._ranks: Ranks | None = None
         self._thread = concurrent.futures.ThreadPoolExecutor(1, "mneme-step")
         self._ending: concurrent.futures.Future[None] | None = None
+        #: Whether the program has asked for the outcome of the step.
+        self._is_asked = True
 
     def begin(self, ranks: Ranks | None, pushes: Sequence[Push], tables: Iterable[object]) -> None:
         """Begins a step on all ranks. The last one must have been flushed."""
@@ -41,7 +51,7 @@ class OverlappingPusher(Pusher):
             self.fence.check()
         with self._lock:
             self._ranks = self._ranks or (ranks and ranks.aside())
-            self._tables = list(tables)
+            self._tables, self._is_asked = list(tables), False
             unfinished.update(dict.fromkeys(self._tables, self))
             with contextlib.suppress(MnemeError):  # It stays queued, and so `flush` raises.
                 self._background.push(pushes)
@@ -50,11 +60,21 @@ class OverlappingPusher(Pusher):
 
     def flush(self) -> None:
         with self._lock:
+            self._is_asked = True
             if ending := self._ended():
                 ending.result()
             elif self._tables is not None:
                 push_together(self._ranks, self._background, [])
             self._forget()
+
+    def finish_last(self) -> None:
+        """Finishes this rank's part of a step that nobody has waited for, when the process ends."""
+        with self._lock:
+            if not self._is_asked:
+                self._is_asked = True
+                if self._ending is not None:
+                    self._ending.exception()
+                self._background.finish()
 
     def abandon(self) -> None:
         with self._lock:

@@ -70,6 +70,10 @@ class Pusher:
     def flush(self) -> None:
         """Returns when all steps are applied."""
         self.fence.check()
+        self.finish()
+
+    def finish(self) -> None:
+        """Sends what is left of all steps, and raises their errors."""
         self._send(last_in_background=False)
 
     def drop_failed(self) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import math
+import time
 import warnings
 from collections.abc import Sequence
 from typing import Any
@@ -14,7 +16,8 @@ import torch
 
 from mneme import files
 from mneme.client import Client
-from mneme.errors import InvalidError, MnemeError
+from mneme.errors import InvalidError, MnemeError, TableStateError
+from mneme.table import Table
 from mneme.torch import places
 from mneme.torch.attached.stores import Rows
 from mneme.torch.gradients import Keys
@@ -33,11 +36,27 @@ class Erased:
 
     keys: Any = None
     is_allowed: bool = False
+    #: When a list for later loads was given, in ms since 1970. It lacks the keys of later erasures.
+    given_ms: float = math.inf
+
+    @classmethod
+    def for_later(cls, keys: Any, is_allowed: bool) -> Erased:
+        """For all loads of a trainer. A function is asked for its list at each."""
+        is_fixed = keys is not None and not callable(keys)
+        return cls(keys, is_allowed, time.time() * 1000 if is_fixed else math.inf)
+
+    def check_current(self, table: Table) -> None:
+        """Raises if the list is older than the table's last erasure."""
+        if self.given_ms < math.inf and not self.is_allowed and table._erased_ms() > self.given_ms:
+            raise TableStateError(
+                f"rows were erased from table '{table.name}' after erased_keys was given, and the "
+                "checkpoint would bring them back: give a function that returns the current list"
+            )
 
     def listed(self) -> Erased:
         """The same with the keys as they are now, by the names of their tables."""
         keys = self.keys() if callable(self.keys) else self.keys
-        return Erased(files.keys_by_table(keys), self.is_allowed)
+        return dataclasses.replace(self, keys=files.keys_by_table(keys))
 
     def of_each(self, models: Sequence[torch.nn.Module]) -> list[Erased]:
         """Leaves each model the keys that do not belong to another's table."""
@@ -57,7 +76,7 @@ class Erased:
                 for name, keys in listed.items()
                 if own and (name or "").rpartition("/")[2] not in others
             }
-            shares.append(Erased(keys, self.is_allowed))
+            shares.append(dataclasses.replace(self, keys=keys))
         return shares
 
     def options(self, names: dict[str, str]) -> dict[str, Any]:
