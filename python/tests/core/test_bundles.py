@@ -7,6 +7,7 @@ import signal
 import time
 
 import mneme
+import numpy as np
 import pytest
 from nodes import Nodes
 from programs import freeze, run, start, until
