@@ -381,12 +381,12 @@ def _check_not_erased(
             raise InvalidError(f"erased_keys {fault}: name one of the model's tables, {known}")
         for source in places.sources(model).values():
             erased.check_current(source.table)
-        for name, own in attached(model):
+        for name, rows in attached(model):
             is_plain = name in (saved["model"] or ()) and not strict and not erased.is_allowed
-            if is_plain and own.table()._erased_ms():
+            if is_plain and rows.table()._erased_ms():
                 raise TableStateError(
-                    f"{folder} has the rows of table '{own.name}' among its parameters, and would "
-                    "bring erased rows back: give allow_erased=True, and erase them again"
+                    f"{folder} has the rows of table '{rows.name}' among its parameters, and "
+                    "would bring erased rows back: give allow_erased=True, and erase them again"
                 )
         every = {old: new for own, _ in of_ranks for old, new in own.items()}
         if every and not (ranks and ranks.rank):
