@@ -198,7 +198,9 @@ pub(super) fn check_complete(import: &Import, table: &Table) -> Result<(), Refus
     let mut checked = table.check_restored();
     if let Err(Refusal::TableState { remedy, .. }) = &mut checked {
         let name = &import.name;
-        if import.seal {
+        if import.seal && table.map().options.kept.is_some() {
+            *remedy = format!("to seal it, first run `mneme table rollback {name}`");
+        } else if import.seal {
             *remedy =
                 format!("to seal it, first run `mneme table set {name} --opt restoring=false`");
         } else if import.create {

@@ -206,11 +206,11 @@ def test_no_command_drops_the_rows_of_a_dead_node_or_kept_ones(tmp_path):
     path, small = save(tmp_path / "new.npz", 40_000, 2, dim=256), tmp_path / "small.npz"
     with Nodes(tmp_path, 2) as nodes, mneme.connect(nodes.config, deadline=60) as client:
 
-        def refused_while_n0_is_dead(why):
+        def refused_while_n0_is_dead(why, **options):
             nodes.kill("n0")
             until(lambda: any(node["state"] == "dead" for node in client.status()["nodes"]))
             with pytest.raises(mneme.MnemeError, match=why):
-                client.import_file("t", path, replace=True)
+                client.import_file("t", path, replace=True, **options)
             nodes.start("n0")
 
         table = trained(client)
@@ -219,7 +219,7 @@ def test_no_command_drops_the_rows_of_a_dead_node_or_kept_ones(tmp_path):
         assert with_state(table, tmp_path / "rows.npz") == before
         with replacing(nodes, client, path):
             pass
-        refused_while_n0_is_dead("dead nodes have its earlier rows")
+        refused_while_n0_is_dead("dead nodes have its earlier rows", force=True)
         with pytest.raises(mneme.TableStateError, match="table rollback"):
             client.import_file("t", path, seal=True)
         table.rollback()

@@ -38,7 +38,7 @@ fn a_tenant_keeps_its_rows_when_a_neighbour_has_filled_the_node() {
         &format!("table create t {HASHED} --shards 1"),
         "import t large.npy --no-keys",
         "snapshot create t --to ./saved",
-        "import t small.npy --no-keys --replace",
+        "import t small.npy --no-keys --replace --min-rows 1",
         "import s small.npy --create --seal",
         "import s small.npy --seal",
     ] {
@@ -206,7 +206,9 @@ fn tables_that_fit_their_node_only_one_by_one_are_not_replaced() {
     }
     fleet.ok("snapshot create a b --to ./saved");
     for table in ["a", "b"] {
-        fleet.ok(&format!("import {table} small.npy --no-keys --replace"));
+        fleet.ok(&format!(
+            "import {table} small.npy --no-keys --replace --min-rows 1"
+        ));
     }
     let fill = "table create c --kind dense --rows 40000 --dtype f32 --dim 256";
     wait_until(SOON, "room for c", || fleet.mneme().run(fill).code == 0);

@@ -447,7 +447,8 @@ fn a_count_after_a_publish_is_that_of_the_new_version() {
                 let mut loader = table.load(LoadRows::Keys(keys), None).await.unwrap();
                 let values = vec![0; 4 * rows];
                 loader.put(LoadAt::Keys(keys), &values).await.unwrap();
-                loader.publish().await.unwrap();
+                let checks = mneme_client::VersionChecks::default().min_rows(1);
+                loader.publish_with(checks).await.unwrap();
                 assert_eq!(table.describe().await.unwrap().rows, rows as u64);
                 if let Some(rows) = rolled_back {
                     table.rollback(None).await.unwrap();
