@@ -547,7 +547,7 @@ fn an_erasure_releases_versions_for_its_quota_only_if_that_is_enough() {
     };
     import_rows(1024, "--create");
     import_rows(4096, "");
-    import_rows(1024, "--no-publish");
+    import_rows(1024, "--no-publish --min-rows 1");
     fleet.ok("tenant set red --max-bytes 7MiB");
     for options in ["--dry-run", ""] {
         let erase = format!("table erase red/t --keys 0 --release-previous {options}");
