@@ -8,7 +8,7 @@
 //! let mut options = GatewayOptions::new("127.0.0.1:6379".parse()?);
 //! options.mappings.push("item:=items".parse()?);
 //! let gateway = Gateway::start(options, ClientSettings::discover()?).await?;
-//! gateway.check_tables().await?;
+//! assert!(gateway.missing_tables().await?.is_empty());
 //! println!("redis://{}", gateway.address());
 //! gateway.shutdown().await;
 //! # Ok(())

@@ -98,11 +98,11 @@ impl Gateway {
         })
     }
 
-    /// Like [`Gateway::check_tables`], but a table that does not exist yet, or has no grant for the
+    /// Opens the tables of the configuration. One that does not exist yet, or has no grant for the
     /// gateway yet, is not an error. Returns why each such table cannot be opened.
     ///
     /// # Errors
-    /// As [`Gateway::check_tables`].
+    /// The cluster cannot be reached, or a table does not fit its entry.
     pub async fn missing_tables(&self) -> Result<Vec<ClientError>, GatewayError> {
         let client = Client::connect_with_settings(self.shared.settings.clone()).await?;
         let mut missing = Vec::new();

@@ -74,7 +74,7 @@ impl Atomic<u64> for Striped {
     }
 }
 
-/// Locks `mutex`, even if it is poisoned, and records any wait for [`take_waits`].
+/// Locks `mutex`, even if it is poisoned, and records any wait for `take_waits`.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     if let Ok(free) = mutex.try_lock() {
         return free;

@@ -285,7 +285,7 @@ fn clients_that_come_and_go_leave_nothing() {
         for _ in 0..8 {
             scope.spawn(|| {
                 for turn in 0..clients / 8 {
-                    let purpose = [Purpose::Reads(id), Purpose::Frames][turn as usize % 2];
+                    let purpose = [Purpose::Reads(id), Purpose::Frames][turn % 2];
                     match turn % 3 {
                         0 => visit().close(),
                         1 => drop(visit()),
