@@ -110,12 +110,12 @@ void too_large(void) {
     CHECK(many != MAP_FAILED && rows != MAP_FAILED && fscanf(statm, "%lu", &pages) == 1);
     struct rlimit limit = {pages * getpagesize() + (1 << 30), RLIM_INFINITY};
     CHECK(!setrlimit(RLIMIT_AS, &limit));
-    FAILS(LIMIT, "memory", mneme_pull(items, many, count, rows, bytes, NULL, NULL));
-    FAILS(LIMIT, "memory", mneme_pull_f32(words, many, count, rows, count * DIM, NULL, NULL));
-    FAILS(LIMIT, "memory",
+    FAILS(LIMIT, "alloc", mneme_pull(items, many, count, rows, bytes, NULL, NULL));
+    FAILS(LIMIT, "alloc", mneme_pull_f32(words, many, count, rows, count * DIM, NULL, NULL));
+    FAILS(LIMIT, "alloc",
           mneme_pull_async(items, many, count, rows, bytes, NULL, NULL, NULL, &job));
-    FAILS(LIMIT, "memory", mneme_push(items, MNEME_MODE_ADD, many, count, rows, bytes, NULL, NULL));
-    FAILS(LIMIT, "memory", mneme_push_async(items, MNEME_MODE_ADD, many, count, rows, bytes, NULL));
+    FAILS(LIMIT, "alloc", mneme_push(items, MNEME_MODE_ADD, many, count, rows, bytes, NULL, NULL));
+    FAILS(LIMIT, "alloc", mneme_push_async(items, MNEME_MODE_ADD, many, count, rows, bytes, NULL));
     pulls();
 }
 

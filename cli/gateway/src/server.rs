@@ -98,11 +98,11 @@ impl Gateway {
         })
     }
 
-    /// Opens the tables of the configuration. One that does not exist yet, or has no grant for the
+    /// Opens the tables that the options name. One that does not exist yet, or has no grant for the
     /// gateway yet, is not an error. Returns why each such table cannot be opened.
     ///
     /// # Errors
-    /// The cluster cannot be reached, or a table does not fit its entry.
+    /// [`GatewayError::Client`]; [`GatewayError::Options`] if a table's rows cannot be padded.
     pub async fn missing_tables(&self) -> Result<Vec<ClientError>, GatewayError> {
         let client = Client::connect_with_settings(self.shared.settings.clone()).await?;
         let mut missing = Vec::new();

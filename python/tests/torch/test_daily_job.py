@@ -108,7 +108,7 @@ def test_no_request_fails_or_mixes_two_models(tmp_path, preload):
 
         begin_job(21).kill()
         earlier, later = begin_job(22), begin_job(23)
-        assert "TableStateError: another job has restored" in earlier.communicate("", 120)[1]
+        assert "FencedError: another job has restored" in earlier.communicate("", 120)[1]
         assert run_job("2027-01-01", "user", "item").returncode == 0  # and stops nothing
         (terminal.directory / "erased.txt").write_text("24\n")  # who clicks afterwards
         said = later.communicate("24,101,1,0\n", 120)[1].splitlines()

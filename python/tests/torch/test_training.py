@@ -191,16 +191,18 @@ def test_a_last_overlapping_step_that_fails_sets_the_exit_status(cluster):
     """The fork waits for the step, as the thread of ranks does, and so takes its error."""
     program = """if True:
         import mneme.torch, os, sys
-        table = mneme.connect(sys.argv[1]).create_table("last", dim=1, optimizer="sgd")
+        table = mneme.connect(sys.argv[1]).create_table("last", dim=1, optimizer="sgd", shards=1)
         module = mneme.torch.Embedding(table)
         optimizer = mneme.torch.Optimizer(module, lr=1, overlap=True)
-        module([1]).sum().mul(float("nan")).backward()
+        module([1, 2]).sum().backward()
+        table.delete([1, 2])
+        table.set(max_rows=1)
         optimizer.step()
         os.fork() or os._exit(0)
     """
     command = [sys.executable, "-c", program, cluster.config]
     ended = subprocess.run(command, capture_output=True, text=True)
-    assert ended.returncode == 120 and "not finite" in ended.stderr, ended.stderr
+    assert ended.returncode == 120 and "max_rows" in ended.stderr, ended.stderr
 
 
 @pytest.mark.parametrize("is_attached", [False, True])
@@ -319,7 +321,7 @@ def test_ranks_outside_the_optimizers_group_load_by_place(create, tmp_path):
         saved.sources[0].gradient.pusher.learn([places.entries(saved)])
         with pytest.raises(mneme.InvalidError, match="the same process_group"):
             mneme.torch.save(saved, tmp_path)
-        ranks.size = 1
+        ranks.size = 2
         mneme.torch.save(saved, tmp_path)
         ranks.size = 4
         for ranks.rank in (2, 0):
