@@ -272,7 +272,10 @@ fn encode(router: &Router, node: &NodeLink, parts: &[(Part, Sequence)]) -> Outgo
         },
         reserved: 0,
     };
-    let fixed_bytes = size_of_val(&header) + size_of::<(u64, f64)>();
+    // With spare capacity the head would need another allocation to become `Bytes`.
+    let fixed_bytes = size_of_val(&header)
+        + push.lr.map_or(0, |lr| size_of_val(&lr))
+        + fence.map_or(0, |fence| size_of_val(&fence));
     let mut head = Vec::with_capacity(fixed_bytes + parts.len() * size_of::<PushPart>());
     head.extend_from_slice(header.as_bytes());
     if let Some(fence) = fence {
