@@ -1,8 +1,12 @@
 //! Pulls and pushes for keys of either type, as files hold them.
 
+use std::time::Duration;
+
 use mneme_client::blocking::Table;
 use mneme_client::{ClientError, PullOptions, PushMode, PushReport, PushSettings, Status, Values};
 use mneme_files::{RowKeys, is_padded, padded_warning};
+
+use crate::bulk;
 
 /// Pulls the rows of integer keys or string ids into `out`.
 ///
@@ -33,6 +37,28 @@ pub fn push(
 ) -> Result<PushReport, ClientError> {
     push_with(table, mode, keys, values, &settings.into())
 }
+
+/// How many of the keys a pull finds.
+pub(crate) fn served_rows(
+    table: &Table,
+    keys: &RowKeys,
+    deadline: Option<Duration>,
+) -> Result<u64, ClientError> {
+    let options = bulk::pull_options(false, deadline);
+    let stride = table.spec().row_bytes() as usize;
+    let mut found = 0;
+    for batch in bulk::batch_ranges(keys.numbers.len(), stride) {
+        let mut rows = vec![0; batch.len() * stride];
+        let keys = keys.select(batch);
+        let statuses = pull(&table.without_staleness(), &keys, &mut rows, &options)?;
+        found += statuses.iter().filter(|own| **own == Status::Found).count() as u64;
+    }
+    Ok(found)
+}
+
+/// Why a list whose [likely meant ids](RowKeys::likely_meant) have rows is refused.
+pub(crate) const MISREAD: &str = "has rows for these ids without their blanks, quotes or further \
+                                  fields: list one bare id on each line";
 
 /// Warns of string ids that have blanks or quotes around them.
 pub(crate) fn padded_ids_warning(keys: &RowKeys) -> Option<String> {

@@ -1,5 +1,7 @@
 //! The keys of some rows: integers, or string ids with their hashes.
 
+use std::collections::BTreeSet;
+
 use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::string_ids::{KeyType, string_key};
 
@@ -24,6 +26,22 @@ impl From<Vec<u64>> for RowKeys {
 }
 
 impl RowKeys {
+    /// The ids that a careless list may stand for, and lacks: its string ids without blanks or
+    /// quotes around them, and their fields between commas, semicolons and tabs.
+    #[must_use]
+    pub fn likely_meant(&self) -> Self {
+        let ids = || self.strings.iter().flatten().map(String::as_str);
+        let separators = [',', ';', '\t'];
+        let doubtful = ids().filter(|id| is_padded(id) || id.contains(separators));
+        let fields = doubtful.flat_map(|id| id.split(separators));
+        let fields = fields.map(|field| field.trim().trim_matches('"'));
+        let mut meant = BTreeSet::from_iter(fields.filter(|field| !field.is_empty()));
+        for id in ids() {
+            meant.remove(id);
+        }
+        Self::of_strings(meant.into_iter().map(String::from).collect())
+    }
+
     /// Creates keys from string ids by hashing them.
     #[must_use]
     pub fn of_strings(ids: Vec<String>) -> Self {

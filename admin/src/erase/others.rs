@@ -11,8 +11,8 @@ use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::publish::{Source, erased_name};
 use mneme_proto::schema::{KeyType, TableKind};
 
-use super::table::served_rows;
 use super::{Erase, Erased, name_of};
+use crate::keyed::{MISREAD, served_rows};
 use crate::text::joined;
 use crate::version::current_map;
 
@@ -98,6 +98,7 @@ impl Erase {
             }
         }
         lines.extend(self.other_form(done, erased));
+        lines.extend(self.misread(done, erased));
         if self.only_named {
             erased.warnings.append(&mut lines);
         } else {
@@ -105,6 +106,20 @@ impl Erase {
             erased.remaining.extend(lines.iter().map(with_option));
         }
         Ok(())
+    }
+
+    /// Names a table that lacks some of the ids, and has those that they likely stand for.
+    fn misread(&self, done: &[Table], erased: &Erased) -> Option<String> {
+        let mut meant = self.keys.likely_meant();
+        meant.strings.take_if(|_| self.hash_ids);
+        let holds = |table: &&Table| {
+            !meant.numbers.is_empty()
+                && table.spec().kind == TableKind::Hashed
+                && !has_found_all(erased, table)
+                && has_row(table, &meant)
+        };
+        let table = name_of(done.iter().find(holds)?);
+        Some(format!("table '{table}' {MISREAD}"))
     }
 
     /// Names the tables that have a row for an id of digits in the form that was not erased: as the
@@ -124,14 +139,10 @@ impl Erase {
             }
         };
         let keys = RowKeys::from(keys);
-        let has_found_all = |name: &String| {
-            let mut tables = erased.tables.iter();
-            tables.any(|own| own.table == *name && own.rows == erased.keys)
-        };
         let holds = |table: &&Table| {
             let spec = table.spec();
             (spec.kind, spec.key_type) == (TableKind::Hashed, KeyType::U64)
-                && !(self.hash_ids && has_found_all(&name_of(table)))
+                && !(self.hash_ids && has_found_all(erased, table))
                 && !keys.numbers.is_empty()
                 && has_row(table, &keys)
         };
@@ -142,6 +153,11 @@ impl Erase {
             format!("table '{table}' has rows for the hashes of these ids: give --hash-ids")
         })
     }
+}
+
+fn has_found_all(erased: &Erased, table: &Table) -> bool {
+    let mut tables = erased.tables.iter();
+    tables.any(|own| own.table == name_of(table) && own.rows == erased.keys)
 }
 
 /// Whether a hashed table is known to serve one of the keys, or to have one in its previous

@@ -4,10 +4,8 @@
 //! others last. It deletes them earlier only to make room, and only if the new version is then
 //! known to fit.
 
-use std::time::Duration;
-
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, PushMode, Refusal, Status, Values};
+use mneme_client::{PushMode, Refusal, Values};
 use mneme_files::RowKeys;
 use mneme_proto::control::SealedVersion;
 use mneme_proto::ids::TableGeneration;
@@ -257,8 +255,8 @@ impl<'a> TableErasure<'a> {
             releases.previous = Some(map.previous);
         } else if !self.client.has_cluster_version(CLUSTER_VERSION_SIXTH)? {
             let remedy = "its previous version has the rows, and rewriting that needs cluster \
-                          version 6: run `mneme cluster finalize`, or give up the rollback with \
-                          --release-previous";
+                          version 6: upgrade the servers and run `mneme cluster finalize`, or \
+                          give up the rollback with --release-previous";
             let state = "kept with a rollback";
             return Err(Refusal::table_state(&self.done.table, state, remedy).into());
         } else {
@@ -341,7 +339,7 @@ impl<'a> TableErasure<'a> {
             report(progress, now, AdminError::Interrupted)?;
             let keys = self.keys.select(batch.filter(may_have_row));
             self.done.rows += if self.erase.dry_run {
-                served_rows(self.table, &keys, deadline)?
+                keyed::served_rows(self.table, &keys, deadline)?
             } else {
                 let options = bulk::push_settings(false, deadline);
                 let pushed =
@@ -536,24 +534,6 @@ impl<'a> TableErasure<'a> {
             )
         }))
     }
-}
-
-/// How many of the keys a pull finds.
-pub(super) fn served_rows(
-    table: &Table,
-    keys: &RowKeys,
-    deadline: Option<Duration>,
-) -> Result<u64, ClientError> {
-    let options = bulk::pull_options(false, deadline);
-    let stride = table.spec().row_bytes() as usize;
-    let mut found = 0;
-    for batch in bulk::batch_ranges(keys.numbers.len(), stride) {
-        let mut rows = vec![0; batch.len() * stride];
-        let keys = keys.select(batch);
-        let statuses = keyed::pull(&table.without_staleness(), &keys, &mut rows, &options)?;
-        found += statuses.iter().filter(|own| **own == Status::Found).count() as u64;
-    }
-    Ok(found)
 }
 
 fn is_lack_of_room(error: &AdminError) -> bool {

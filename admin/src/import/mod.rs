@@ -29,7 +29,7 @@ pub use report::{Imported, PreviewRow};
 pub use target::find;
 
 use crate::bulk::{Batch, ConvertedRows, Converter, ForeignSteps, RowSource};
-use crate::keyed::padded_ids_warning;
+use crate::keyed::{MISREAD, padded_ids_warning, served_rows};
 use crate::limits::INTERRUPT_POLL_INTERVAL;
 use crate::progress::{self, OnProgress};
 use crate::s3::LocalCopy;
@@ -168,6 +168,7 @@ impl Import {
                 let deleted = std::mem::take(&mut import.delete_keys).into_type(map.spec.key_type);
                 import.delete_keys =
                     deleted.map_err(|why| AdminError::Mismatch(format!("--delete-keys: {why}")))?;
+                import.check_deleted_ids(&table)?;
             }
             let options = map.options;
             records_padding = self.redis.padded && !options.padded && !self.dry_run;
@@ -220,6 +221,23 @@ impl Import {
             skipped,
             existing,
         })
+    }
+}
+
+impl Import {
+    /// Refuses a list of ids to delete that would leave the rows which it likely stands for.
+    fn check_deleted_ids(&self, table: &Table) -> Result<(), AdminError> {
+        let (given, meant) = (&self.delete_keys, self.delete_keys.likely_meant());
+        if self.version.force
+            || served_rows(table, &meant, None)? == 0
+            || served_rows(table, given, None)? == given.numbers.len() as u64
+        {
+            return Ok(());
+        }
+        Err(AdminError::Mismatch(format!(
+            "--delete-keys: table '{}' {MISREAD}, or give --force to leave those rows",
+            self.name
+        )))
     }
 }
 

@@ -126,7 +126,8 @@ fn cannot_keep(
     report: &TableReport,
 ) -> Result<Option<String>, ClientError> {
     if !client.has_cluster_version(CLUSTER_VERSION_SIXTH)? {
-        let why = "that needs cluster version 6, which `mneme cluster finalize` sets";
+        let why = "that needs cluster version 6, so upgrade the servers and run `mneme cluster \
+                   finalize`";
         return Ok(Some(why.into()));
     }
     let map = table.map();

@@ -341,7 +341,8 @@ impl Refusal {
             remedy: format!(
                 "wait if it is still running; otherwise repeat the restore or import with \
                  --replace, undo an import's --replace with `mneme table rollback {name}`, or \
-                 accept its rows with `mneme table set {name} --opt restoring=false`",
+                 give its earlier rows up and accept these with `mneme table set {name} --opt \
+                 restoring=false`",
                 name = spec.full_name()
             ),
         }

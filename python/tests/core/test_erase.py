@@ -213,6 +213,28 @@ def test_a_staged_version_stays_newer_than_the_one_that_an_erasure_rewrites(
     assert column(table, [1, 5, 7]) == [2, 2, 0]
 
 
+@pytest.mark.filterwarnings("ignore:.*(blanks or quotes|none of the keys|a comma)")
+@pytest.mark.parametrize("listed", ["ann,2027-01-04", "2027-01-04\tann", "ann\n", '"ann"'])
+def test_a_careless_list_of_ids_leaves_no_row_in_silence(cluster, name, tmp_path, listed):
+    table = cluster.create_table(name, dim=1, key_type="string")
+    table.push(["ann", "bob", "bob, jr"], [[1], [2], [3]], mode="assign")
+    cluster.publish(f"{name}-live", source=name)
+    snapshots = cluster.snapshots(tmp_path / "saved")
+    snapshots.create([name])
+    np.savez(tmp_path / "rows.npz", keys=["cy"], values=np.ones((1, 1), np.float32))
+    merge = {"seal": True, "merge": True, "delete_keys": [listed]}
+    with pytest.raises(mneme.MnemeError, match="one bare id"):
+        cluster.import_file(f"{name}-live", tmp_path / "rows.npz", **merge)
+    cluster.drop(f"{name}-live")
+    with pytest.raises(mneme.MnemeError, match="one bare id"):
+        table.erase([listed])
+    table.erase(["ann", "bob, jr"])
+    with pytest.raises(mneme.MnemeError, match="one bare id"):
+        snapshots.restore(replace=True, erased_keys=[listed, "bob, jr"])
+    snapshots.restore(replace=True, erased_keys=["ann", "bob, jr"])
+    assert column(table, ["ann", "bob", "bob, jr"]) == [0, 2, 0]
+
+
 def test_without_room_the_rollback_goes_only_on_request(tmp_path):
     keys, rows = np.arange(40_000), np.ones((40_000, 64), np.float32)
     with mneme.dev(memory="dram:32MiB", nodes=1) as cluster:

@@ -15,6 +15,7 @@ use mneme_snapshot::{Manifest, StoredTable};
 use super::Restore;
 use super::fill::Filler;
 use super::target::Target;
+use crate::keyed::MISREAD;
 use crate::progress::OnProgress;
 use crate::snapshots::{SnapshotError, Snapshots};
 use crate::text::in_full;
@@ -319,9 +320,11 @@ pub(super) fn late_warnings(
 }
 
 impl Target<'_> {
-    /// Keeps only those of the listed keys that have a row in the snapshot.
+    /// Keeps only those of the listed keys that have a row in the snapshot. Refuses a list that
+    /// would leave the rows which it likely stands for.
     pub(super) fn find_left_out(
         &mut self,
+        restore: &Restore,
         filler: &Filler<'_>,
         progress: OnProgress<'_>,
     ) -> Result<(), SnapshotError> {
@@ -329,7 +332,22 @@ impl Target<'_> {
         if let TableKind::Dense { rows } = self.stored.spec.kind {
             self.left_out.retain(|key| *key < rows);
         } else if self.has_list {
-            self.left_out = filler.find(self.stored.into(), &self.left_out, progress)?;
+            let (listed, spec) = (std::mem::take(&mut self.left_out), &self.stored.spec);
+            let lists = restore.erased_keys.iter().filter(|_| !restore.allow_erased);
+            let meant = lists.map(|(_, keys)| restore.keys_in(spec, &keys.likely_meant()));
+            let mut keys = Vec::from_iter(meant.flatten().flatten().chain(listed.iter().copied()));
+            keys.sort_unstable();
+            let found = filler.find(self.stored.into(), &keys, progress)?;
+            let is_listed = |key: &u64| listed.binary_search(key).is_ok();
+            self.left_out
+                .extend(found.iter().copied().filter(is_listed));
+            if self.left_out.len() < found.len().min(listed.len()) {
+                return Err(SnapshotError::Options(format!(
+                    "--erased-keys: the snapshot of table '{}' {MISREAD}, or give --allow-erased \
+                     to restore those rows",
+                    spec.full_name()
+                )));
+            }
         }
         Ok(())
     }

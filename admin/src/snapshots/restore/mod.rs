@@ -199,7 +199,7 @@ impl Restore {
             deadline: self.version.deadline(),
         };
         for target in &mut targets {
-            target.find_left_out(&filler, progress)?;
+            target.find_left_out(self, &filler, progress)?;
         }
         if !has_catalogue {
             self.find_grants(client, &snapshots, &manifest, &mut targets)?;

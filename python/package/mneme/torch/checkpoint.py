@@ -90,6 +90,8 @@ def save_tables(model: torch.nn.Module, folder: pathlib.Path) -> None:
 def load_tables(model: torch.nn.Module, folder: pathlib.Path, erased: Erased) -> None:
     """Loads what `save_tables` wrote. A model without mutable tables needs no such folder."""
     if folder.exists():
+        for source in places.sources(model).values():
+            erased.check_current(source.table)
         load(model, folder, erased_keys=erased.keys, allow_erased=erased.is_allowed)
     elif places.sources(model):
         raise FileError(
@@ -379,8 +381,6 @@ def _check_not_erased(
                 continue
             fault = f"names '{name}'" if name else "needs the table of its keys"
             raise InvalidError(f"erased_keys {fault}: name one of the model's tables, {known}")
-        for source in places.sources(model).values():
-            erased.check_current(source.table)
         for name, rows in attached(model):
             is_plain = name in (saved["model"] or ()) and not strict and not erased.is_allowed
             if is_plain and rows.table()._erased_ms():
