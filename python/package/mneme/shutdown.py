@@ -13,6 +13,7 @@ import signal
 import sys
 import warnings
 from collections.abc import Callable
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakSet
 
@@ -156,7 +157,10 @@ def handles_sigterm() -> bool:
 
 @functools.cache
 def _wrap_exit() -> None:
-    """Forked children end by `os._exit`, among them those of `multiprocessing`, Celery and RQ."""
+    """Wraps `os._exit` and `os.exec*`, which run no exit handlers.
+
+    Forked children end by `os._exit`, among them those of `multiprocessing`, Celery and RQ.
+    """
     end = os._exit
 
     def finish_and_end(status: int) -> NoReturn:
@@ -165,7 +169,26 @@ def _wrap_exit() -> None:
         finally:
             end(status or FAILED * _has_failed)
 
-    os._exit = finish_and_end
+    def finishing(execute: Callable[..., NoReturn]) -> Callable[..., NoReturn]:
+        def finish_and_execute(*arguments: Any, **options: Any) -> NoReturn:
+            if not _finish():
+                finish_and_end(FAILED)
+            execute(*arguments, **options)
+
+        return finish_and_execute
+
+    # The other forms of `exec` call these two.
+    wrapped: dict[str, tuple[object, object]] = {
+        "_exit": (end, finish_and_end),
+        "execv": (os.execv, finishing(os.execv)),
+        "execve": (os.execve, finishing(os.execve)),
+    }
+    # A module may have bound them already, as by `from os import _exit`.
+    for module in list(sys.modules.values()):
+        names = vars(module) if type(module) is ModuleType else {}
+        for name, (plain, wrapper) in wrapped.items():
+            if names.get(name) is plain:
+                names[name] = wrapper
 
 
 def _in_child() -> None:

@@ -320,6 +320,7 @@ def test_exit_while_the_servers_are_silent(own_cluster, outcome: str, code: int)
     [
         ("pass", 120),
         ("os._exit(0)", 120),
+        ("os.execlp('true', 'true')", 120),
         ("del client, table, call", 120),
         ("with client: sys.exit(0)", 120),
         ("client.close()", 1),
@@ -364,7 +365,12 @@ elif __name__ == "__main__":
     if os.fork() == 0:
         if sys.argv[2] == "handler":
             signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+        from os import _exit
         list(map(write, range(4)))
+        if sys.argv[2] == "imported":
+            _exit(0)
+        if sys.argv[2] == "exec":
+            os.execlp("true", "true")
         os._exit(0) if sys.argv[2] == "_exit" else os.kill(os.getpid(), signal.SIGTERM)
         signal.pause()
     print(os.waitstatus_to_exitcode(os.wait()[1]), end="")
@@ -374,7 +380,8 @@ elif __name__ == "__main__":
 @pytest.mark.parametrize(
     ("how", "printed"),
     [(how, "") for how in ("fork", "spawn", "loop", "loops")]
-    + [("_exit", "0"), ("kill", "-15"), ("handler", "7")],
+    + [(how, "0") for how in ("_exit", "imported", "exec")]
+    + [("kill", "-15"), ("handler", "7")],
 )
 def test_a_child_that_is_ended_finishes_its_pushes(cluster, name, tmp_path, how, printed) -> None:
     table = cluster.create_table(name, dim=16, optimizer=None, durability="memory")
