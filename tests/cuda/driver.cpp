@@ -1,0 +1,89 @@
+// A stand-in for NVIDIA's libcuda.so.1, for tests on hosts without a GPU:
+//
+//     LD_LIBRARY_PATH=$(tests/cuda/build) MNEME_CUDA_PROFILE=page-tables,odd-timer PROGRAM
+//
+// It has two devices. A stream is a thread, a graph is a list, and any host memory serves as device
+// memory. The only kernel is the host's build of client/gpu/src/kernel.cu. Its blocks, their
+// threads and the branches of a graph run in an order that MNEME_CUDA_SEED decides.
+//
+// A call that the driver's manual forbids prints what was wrong, and aborts the process. So does a
+// kernel that touches host memory without a registration. A trap ends its context, as on a GPU.
+//
+// MNEME_CUDA_PROFILE holds any of these words, with commas between them:
+//
+//     lenient              A forbidden call returns the real driver's error, and does not abort.
+//     no-device            cuInit finds no GPU.
+//     bad-ptx              No module loads.
+//     no-read-only         Memory cannot be registered as read-only.
+//     slow-registration    A registration takes 50 ms, during which all other calls wait.
+//     small-registrations  A registration of more than 4 MiB fails.
+//     other-addresses      The device pointers of host memory differ from its addresses.
+//     page-tables          The GPU uses the host's page tables: a punched hole gives zeros.
+//                          Without this word, read-only pages outlive the hole.
+//     wrong-bytes          Reads of read-only registrations give wrong bytes.
+//     blind                A running kernel does not see the host's stores.
+//     free-waits           cuMemFree and cuMemHostUnregister wait for all streams of the device.
+//     odd-timer            The GPU's timer starts at 0, is 0.1 % slow, and ticks every 131 us.
+//
+// Tests may also call these functions, which need no context unless they take a stream:
+//
+//     void standin_profile(const char *words)  Replaces the profile.
+//     int standin_hold(CUstream)               Work that the stream gets from now on stands still,
+//     int standin_release(CUstream)            until this call.
+//     void standin_hold_reads(int on)          Kernels stand still when they read read-only memory.
+//     long long standin_count(const char *)    Reads one of the counters below.
+//
+//     launches, graph_launches         Calls of cuLaunchKernel (even captured) and cuGraphLaunch.
+//     kernels                          Kernels that have ended, even in graphs.
+//     waits, own_waits                 Calls that wait for the GPU, by all threads and by this one.
+//     registrations, registered_bytes  What is registered now,
+//     read_only_bytes                  and how much of it is read-only.
+//     allocations                      Results of cuMemAlloc that are not freed.
+//     held_reads                       Kernels that standin_hold_reads holds now.
+//     misuses                          Forbidden calls, under the profile `lenient`.
+
+#include "contexts.h"
+#include "streams.h"
+#include "graphs.h"
+#include "memory.h"
+#include "kernels.h"
+
+EXPORT void standin_profile(const char *words) { profile = profile_of(words); }
+
+EXPORT int standin_hold(Stream *handle) {
+    ENTER_STREAM(handle);
+    stream->held_from = std::min(stream->held_from, stream->submitted);
+    return SUCCESS;
+}
+
+EXPORT int standin_release(Stream *handle) {
+    Guard guard(state);
+    if (is_default(handle) && context_stack.empty()) return INVALID_CONTEXT;
+    Stream *stream = stream_of(handle);
+    if (!stream) return INVALID_HANDLE;
+    stream->held_from = NEVER;
+    stream->has_work.notify_one();
+    return SUCCESS;
+}
+
+EXPORT void standin_hold_reads(int on) { reads_are_held = on; }
+
+EXPORT long long standin_count(const char *name) {
+    Guard guard(state);
+    const std::pair<std::string_view, long long> all[] = {
+        {"launches", counts.launches},
+        {"graph_launches", counts.graph_launches},
+        {"kernels", counts.kernels},
+        {"waits", counts.waits},
+        {"own_waits", own_waits},
+        {"registrations", registrations.size()},
+        {"registered_bytes", registered_bytes(false)},
+        {"read_only_bytes", registered_bytes(true)},
+        {"allocations", allocations.size()},
+        {"held_reads", counts.held_reads},
+        {"misuses", counts.misuses},
+    };
+    for (auto [known, count] : all)
+        if (known == name) return count;
+    die("there is no counter '%s'", name);
+}
