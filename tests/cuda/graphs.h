@@ -48,12 +48,23 @@ EXPORT int cuStreamIsCapturing(Stream *handle, int *status) {
     return SUCCESS;
 }
 
+// It gives neither the graph nor the dependencies.
+EXPORT int cuStreamGetCaptureInfo_v2(Stream *handle, int *status, uint64_t *id, void *, void *,
+                                     void *) {
+    TRY(cuStreamIsCapturing(handle, status));
+    ENTER_STREAM(handle);
+    if (id && stream->capture) *id = stream->capture->id;
+    return SUCCESS;
+}
+
 EXPORT int cuStreamBeginCapture_v2(Stream *handle, int mode) {
     ENTER_STREAM(handle);
     if (is_default(handle))
         return misuse(STREAM_CAPTURE_UNSUPPORTED, __func__, "the default stream cannot capture");
     if (stream->capture) return misuse(ILLEGAL_STATE, __func__, "the stream is capturing");
-    stream->capture = std::make_shared<Capture>(stream, mode, std::this_thread::get_id());
+    static uint64_t last_id;
+    auto thread = std::this_thread::get_id();
+    stream->capture = std::make_shared<Capture>(stream, mode, thread, ++last_id);
     return SUCCESS;
 }
 

@@ -19,6 +19,7 @@ struct Capture {
     Stream *origin;
     int mode;
     std::thread::id thread;
+    uint64_t id;
     std::vector<Node> nodes;
     bool is_spoiled = false, has_ended = false;
 };
