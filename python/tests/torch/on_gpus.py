@@ -46,6 +46,28 @@ def assert_same(model, other):
     assert_close(*([own.data.cpu() for own in one.parameters()] for one in (model, other)))
 
 
+def the_stand_in_replays_graphs():
+    ids, total = torch.tensor([1, 2]).cuda(), torch.zeros(2, 3).cuda()
+    table, side = torch.arange(12.0).view(4, 3).cuda(), torch.cuda.Stream()
+    with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
+        side.wait_stream(torch.cuda.current_stream())
+        with torch.cuda.stream(side):
+            assert torch.cuda.is_current_stream_capturing()
+            assert torch.cuda.current_stream().cuda_stream == side.cuda_stream != 0
+            rows = torch.cat([table[ids[:1]], table[ids[1:]]]) * 2
+        torch.cuda.current_stream().wait_stream(side)
+        total += rows.clone()
+        with pytest.raises(RuntimeError, match="capturing"):
+            total.cpu()
+    assert rows.isnan().all() and not total.any()
+    with counting() as counts:
+        graph.replay()
+        ids.fill_(3)
+        graph.replay()
+    assert counts.waits == 0
+    assert total.tolist() == [[24, 28, 32], [30, 34, 38]]
+
+
 def training_equals_torch():
     plain = train(model := Model().cuda(), adagrad(model), range(3), on_gpu)
     for model in attach(Model(), "moved").cuda(), attach(Model().cuda(), "there"):
@@ -267,6 +289,7 @@ if __name__ == "__main__":
         if sys.argv[2:]:
             as_rank(sys.argv[2], int(os.environ["RANK"]))
         else:
+            the_stand_in_replays_graphs()
             training_equals_torch()
             a_clipped_step_waits_twice()
             each_row_crosses_the_bus_once()

@@ -17,12 +17,13 @@ import sys
 import types
 
 COUNTS = ("waits", "kernels", "bytes_to_device", "bytes_to_host", "bytes_allocated")
+CAPTURE_MODES = ("global", "thread_local", "relaxed")
 
 
 def load_devices():
     """torch asks for CUDA's hooks once, so they are registered before it is imported."""
     package = pathlib.Path(importlib.util.find_spec("torch").origin).parent
-    source = pathlib.Path(__file__).with_suffix(".cpp")
+    source = pathlib.Path(__file__).resolve().with_suffix(".cpp")
     libraries = (package / "lib/libc10.so").resolve().parent
     digest = hashlib.sha256(source.read_bytes() + bytes(libraries)).hexdigest()[:12]
     cache = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / ".cache")
@@ -35,6 +36,9 @@ def load_devices():
         command += ["-L", libraries, f"-Wl,-rpath,{libraries}", "-lc10", "-ltorch_cpu"]
         subprocess.run(command, check=True)
         pending.replace(built)
+    # mneme asks for the driver by its name, and thus gets this one.
+    driver = subprocess.check_output([source.parents[3] / "tests/cuda/build"], text=True)
+    ctypes.CDLL(f"{driver.strip()}/libcuda.so.1", ctypes.RTLD_GLOBAL)
     ctypes.CDLL(str((package / "lib/libtorch_global_deps.so").resolve()), ctypes.RTLD_GLOBAL)
     return ctypes.CDLL(str(built))
 
@@ -66,6 +70,50 @@ def ignore(*_, **__):
     return None
 
 
+def check(result):
+    if result:
+        raise RuntimeError(f"CUDA error: {result}")
+
+
+class Stream(torch.Stream):
+    def __new__(cls, device=None, priority=0, **existing):
+        if existing:
+            return super().__new__(cls, **existing)
+        return super().__new__(cls, torch.device("cuda", index_of(device)))
+
+    @property
+    def cuda_stream(self):
+        return self.stream_id
+
+
+class Event(torch.Event):
+    def __new__(cls, *_, **__):
+        return super().__new__(cls, "cuda")
+
+
+class CUDAGraph:
+    def capture_begin(self, pool=None, capture_error_mode="global", **_):
+        self._device, self._executable = choose(-1), ctypes.c_void_p()
+        check(devices.begin_capture(CAPTURE_MODES.index(capture_error_mode)))
+
+    def capture_end(self):
+        check(devices.end_capture(ctypes.byref(self._executable)))
+
+    def replay(self):
+        with torch.cuda.device(self._device):
+            check(devices.launch_graph(self._executable))
+
+
+def index_of(device):
+    return torch.cuda._get_device_index(device, optional=True)
+
+
+def current_stream(device=None, stream_id=None):
+    found = torch.accelerator.current_stream(index_of(device))
+    known = {"device_index": found.device_index, "device_type": found.device_type}
+    return Stream(stream_id=found.stream_id if stream_id is None else stream_id, **known)
+
+
 # A build without CUDA lacks the bindings behind these.
 torch._C._cuda_getDevice = lambda: choose(-1)
 torch._C._cuda_setDevice = torch.cuda._exchange_device = torch.cuda._maybe_exchange_device = choose
@@ -75,9 +123,13 @@ torch._C._broadcast_coalesced = lambda tensors, to, _: [[t.to(own) for t in tens
 torch.cuda._lazy_init = distributed.Logger.set_runtime_stats_and_log = ignore
 torch.cuda.is_available = lambda: True
 torch.cuda.device_count = lambda: 2
-torch.cuda.is_current_stream_capturing = lambda: False
-torch.cuda.current_stream = torch.accelerator.current_stream
-torch.cuda.stream, torch.cuda.Stream = contextlib.nullcontext, torch.Stream
+torch.cuda.Stream, torch.cuda.Event, torch.cuda.CUDAGraph = Stream, Event, CUDAGraph
+torch.cuda.current_stream, torch.cuda.set_stream = current_stream, torch.accelerator.set_stream
+torch.cuda.default_stream = lambda device=None: current_stream(device, 0)
+torch._C._cuda_getCurrentRawStream = lambda index: current_stream(index).cuda_stream
+torch.cuda.is_current_stream_capturing = lambda: current_stream().is_capturing()
+torch.cuda.synchronize = lambda device=None: torch.accelerator.synchronize(index_of(device))
+torch.cuda.empty_cache = torch._C._host_emptyCache = torch.cuda.graph_pool_handle = ignore
 torch.cuda.get_device_properties = lambda _: types.SimpleNamespace(
     total_memory=1, multi_processor_count=1
 )
