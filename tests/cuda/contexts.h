@@ -127,7 +127,7 @@ static Context *current() { return context_stack.items[context_stack.size - 1]; 
 static int enter_driver(const char *call) {
     if (is_forked) return misuse(NOT_INITIALIZED, call, "called in a forked child");
     if (!is_initialized) return misuse(NOT_INITIALIZED, call, "called before cuInit");
-    if (is_stream_thread) return misuse(NOT_PERMITTED, call, "called by a host function");
+    if (is_stream_thread) return misuse(NOT_PERMITTED, call, "called by a callback");
     Guard passing(driver_lock);
     return SUCCESS;
 }

@@ -16,7 +16,7 @@
 //     bad-ptx              No module loads.
 //     no-read-only         Memory cannot be registered as read-only.
 //     slow-registration    A registration takes 50 ms, during which all other calls wait.
-//     small-registrations  A registration of more than 4 MiB fails.
+//     small-registrations  No more than 1 MiB of read-only memory can be registered.
 //     other-addresses      The device pointers of host memory differ from its addresses.
 //     page-tables          The GPU uses the host's page tables: a punched hole gives zeros.
 //                          Without this word, read-only pages outlive the hole.

@@ -1,12 +1,9 @@
-// Captures, and the graphs that they make.
+// Captures, the graphs that they make, and the user objects that those keep.
 
-// Serves as a graph and as its executable form.
-struct Graph {
-    std::shared_ptr<const std::vector<Node>> nodes;
-    Mark last_launch;
-};
 static auto &graphs = forever<std::set<Graph *>>();
 static auto &executables = forever<std::set<Graph *>>();
+// One entry for each reference that a caller owns.
+static auto &user_objects = forever<std::multimap<void *, std::shared_ptr<void>>>();
 
 // Runs the nodes in one of the orders that their dependencies allow.
 static void replay(const std::vector<Node> &nodes) {
@@ -48,12 +45,13 @@ EXPORT int cuStreamIsCapturing(Stream *handle, int *status) {
     return SUCCESS;
 }
 
-// It gives neither the graph nor the dependencies.
-EXPORT int cuStreamGetCaptureInfo_v2(Stream *handle, int *status, uint64_t *id, void *, void *,
-                                     void *) {
+// It does not give the dependencies.
+EXPORT int cuStreamGetCaptureInfo_v2(Stream *handle, int *status, uint64_t *id, Graph **graph,
+                                     void *, void *) {
     TRY(cuStreamIsCapturing(handle, status));
     ENTER_STREAM(handle);
-    if (id && stream->capture) *id = stream->capture->id;
+    if (id && *status == 1) *id = stream->capture->id;
+    if (graph && *status == 1) *graph = stream->capture->graph;
     return SUCCESS;
 }
 
@@ -64,7 +62,9 @@ EXPORT int cuStreamBeginCapture_v2(Stream *handle, int mode) {
     if (stream->capture) return misuse(ILLEGAL_STATE, __func__, "the stream is capturing");
     static uint64_t last_id;
     auto thread = std::this_thread::get_id();
-    stream->capture = std::make_shared<Capture>(stream, mode, thread, ++last_id);
+    auto *graph = new Graph{std::make_shared<Graph::Content>()};
+    graphs.insert(graph);
+    stream->capture = std::make_shared<Capture>(stream, mode, thread, ++last_id, graph);
     return SUCCESS;
 }
 
@@ -77,24 +77,27 @@ EXPORT int cuStreamEndCapture(Stream *handle, Graph **graph) {
         return spoil(*capture, STREAM_CAPTURE_UNMATCHED, __func__, "another stream began it");
     if (capture->mode != RELAXED && capture->thread != std::this_thread::get_id())
         return spoil(*capture, STREAM_CAPTURE_WRONG_THREAD, __func__, "another thread began it");
-    bool joined = is_joined(capture->nodes, stream->tails);
+    bool joined = is_joined(capture->graph->content->nodes, stream->tails);
     capture->has_ended = true;
     for (Stream *member : streams) {
         if (member->capture != capture) continue;
         member->capture = nullptr;
         member->tails.clear();
     }
+    if (joined && !capture->is_spoiled) {
+        *graph = capture->graph;
+        return SUCCESS;
+    }
+    graphs.erase(capture->graph);
+    delete capture->graph;
     if (capture->is_spoiled) return STREAM_CAPTURE_INVALIDATED;
-    if (!joined) return misuse(STREAM_CAPTURE_UNJOINED, __func__, "a forked stream has not joined");
-    *graph = new Graph{std::make_shared<std::vector<Node>>(std::move(capture->nodes))};
-    graphs.insert(*graph);
-    return SUCCESS;
+    return misuse(STREAM_CAPTURE_UNJOINED, __func__, "a forked stream has not joined");
 }
 
 EXPORT int cuGraphInstantiateWithFlags(Graph **executable, Graph *graph, unsigned long long) {
     ENTER();
     if (!graphs.contains(graph)) return misuse(INVALID_VALUE, __func__, "this is no graph");
-    executables.insert(*executable = new Graph{graph->nodes});
+    executables.insert(*executable = new Graph{graph->content});
     return SUCCESS;
 }
 
@@ -105,7 +108,7 @@ EXPORT int cuGraphLaunch(Graph *executable, Stream *handle) {
     TRY(stream->capture ? check_waitable(__func__, stream) : SUCCESS);
     counts.graph_launches++;
     // Launches of one executable never overlap, even on two streams.
-    auto work = [nodes = executable->nodes] { replay(*nodes); };
+    auto work = [content = executable->content] { replay(content->nodes); };
     TRY(submit(__func__, stream, work, executable->last_launch));
     executable->last_launch = stream->end();
     return SUCCESS;
@@ -124,4 +127,40 @@ EXPORT int cuGraphExecDestroy(Graph *executable) {
         return misuse(INVALID_VALUE, __func__, "this is no executable graph");
     delete executable;
     return SUCCESS;
+}
+
+// As with the real driver, the destructor runs later, on a thread that may not call the driver.
+EXPORT int cuUserObjectCreate(void **handle, void *data, void (*destroy)(void *), unsigned count,
+                              unsigned flags) {
+    ENTER();
+    if (!count || flags != 1) return misuse(INVALID_VALUE, __func__, "wrong count or flags");
+    std::shared_ptr<void> object(new char, [=](char *own) {
+        delete own;
+        std::thread([=] {
+            is_stream_thread = true;
+            destroy(data);
+        }).detach();
+    });
+    while (count--) user_objects.emplace(*handle = object.get(), object);
+    return SUCCESS;
+}
+
+EXPORT int cuUserObjectRelease(void *handle, unsigned count) {
+    ENTER();
+    if (user_objects.count(handle) < count)
+        return misuse(INVALID_VALUE, __func__, "the caller does not own these references");
+    while (count--) user_objects.erase(user_objects.find(handle));
+    return SUCCESS;
+}
+
+EXPORT int cuGraphRetainUserObject(Graph *graph, void *handle, unsigned count, unsigned flags) {
+    {
+        ENTER();
+        auto found = user_objects.find(handle);
+        if (!graphs.contains(graph) || found == user_objects.end())
+            return misuse(INVALID_VALUE, __func__, "this is no graph, or no user object");
+        graph->content->user_objects.push_back(found->second);
+    }
+    bool moves = flags & 1;
+    return moves ? cuUserObjectRelease(handle, count) : SUCCESS;
 }

@@ -14,13 +14,24 @@ struct Node {
     std::set<size_t> after;
 };
 
+// Serves as a graph and as its executable form.
+struct Graph {
+    struct Content {
+        std::vector<Node> nodes;
+        std::vector<std::shared_ptr<void>> user_objects;
+    };
+    // Executables and launches share it.
+    std::shared_ptr<Content> content;
+    Mark last_launch;
+};
+
 enum CaptureMode { GLOBAL, THREAD_LOCAL, RELAXED };
 struct Capture {
     Stream *origin;
     int mode;
     std::thread::id thread;
     uint64_t id;
-    std::vector<Node> nodes;
+    Graph *graph;
     bool is_spoiled = false, has_ended = false;
 };
 
@@ -130,8 +141,9 @@ static int check_unsafe(const char *call) {
 static int submit(const char *call, Stream *stream, Work work, Mark after = {}) {
     if (Capture *capture = stream->capture.get()) {
         if (capture->is_spoiled) return STREAM_CAPTURE_INVALIDATED;
-        capture->nodes.push_back({std::move(work), stream->tails});
-        stream->tails = {capture->nodes.size() - 1};
+        auto &nodes = capture->graph->content->nodes;
+        nodes.push_back({std::move(work), stream->tails});
+        stream->tails = {nodes.size() - 1};
         return SUCCESS;
     }
     Stream::Item item{std::move(work), {after}};
