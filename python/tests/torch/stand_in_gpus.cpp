@@ -15,6 +15,7 @@
 #include <ATen/ops/_reshape_alias_native.h>
 #include <ATen/ops/as_strided_native.h>
 #include <ATen/ops/from_blob.h>
+#include <ATen/ops/unfold_native.h>
 #include <ATen/ops/view_native.h>
 #include <c10/core/CPUAllocator.h>
 #include <c10/core/DeviceGuard.h>
@@ -44,6 +45,7 @@ int cuInit(unsigned);
 int cuDevicePrimaryCtxRetain(void**, int);
 int cuCtxPushCurrent_v2(void*);
 int cuCtxPopCurrent_v2(void**);
+int cuCtxSetCurrent(void*);
 int cuCtxSynchronize();
 int cuGetErrorName(int, const char**);
 int cuThreadExchangeStreamCaptureMode(int*);
@@ -84,8 +86,7 @@ void check(int result) {
     TORCH_CHECK(result == 0, "CUDA error: ", name);
 }
 
-// Calls the driver in the primary context of a device.
-int in_context(at::DeviceIndex device, const std::function<int()>& call) {
+void* primary_context(at::DeviceIndex device) {
     static const auto contexts = [] {
         check(cuInit(0));
         pthread_atfork(nullptr, nullptr, [] { is_forked = true; });
@@ -95,7 +96,11 @@ int in_context(at::DeviceIndex device, const std::function<int()>& call) {
         }
         return found;
     }();
-    void* context = contexts[device];
+    return contexts[device];
+}
+
+int in_context(at::DeviceIndex device, const std::function<int()>& call) {
+    void* context = primary_context(device);
     if (int result = cuCtxPushCurrent_v2(context)) return result;
     auto pop = c10::make_scope_exit([&] { cuCtxPopCurrent_v2(&context); });
     return call();
@@ -205,6 +210,7 @@ class Devices : public c10::impl::NoOpDeviceGuardImpl<at::kCUDA> {
         return stream_of(device, stream);
     }
     Stream exchangeStream(Stream stream) const noexcept override {
+        if (handle(stream)) cuCtxSetCurrent(primary_context(stream.device_index()));
         return stream_of(stream.device(),
                          std::exchange(streams[stream.device_index()], handle(stream)));
     }
@@ -522,7 +528,9 @@ TORCH_LIBRARY_IMPL(aten, CUDA, library) {
     library.impl("_copy_from_and_resize", resize_and_copy);
     library.impl("as_strided", at::native::as_strided_tensorimpl);
     library.impl("view", at::native::view);
+    library.impl("unfold", at::native::unfold);
     library.impl("_reshape_alias", at::native::_reshape_alias);
+    library.impl("convolution", kernel());
     // Otherwise torch would run a kernel for each tensor of the list.
     library.impl("_foreach_norm.Scalar", kernel());
     library.impl("_foreach_mul_.Tensor", kernel());
