@@ -23,6 +23,7 @@ SECTIONS = [
     "push",
     "engram",
     "view",
+    "gpu",
     "cache",
     "log",
 ]

@@ -183,8 +183,8 @@ pub unsafe extern "C" fn mneme_engram_prefetch(
 }
 
 pub struct Engram {
-    inner: blocking::Engram,
-    table: Arc<Table>,
+    pub inner: blocking::Engram,
+    pub table: Arc<Table>,
 }
 
 impl Engram {

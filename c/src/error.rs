@@ -46,6 +46,8 @@ pub const MNEME_ERROR_FORKED: c_int = 15;
 pub const MNEME_ERROR_OTHER: c_int = 16;
 /// A network card cannot write these rows, or this memory. Nothing was written.
 pub const MNEME_ERROR_NOT_DIRECT: c_int = 17;
+/// This process has no driver, or no GPU that can look rows up.
+pub const MNEME_ERROR_NO_GPU: c_int = 18;
 
 /// The message of this thread's last error, or "". It is valid until the thread's next error.
 #[unsafe(no_mangle)]
@@ -113,7 +115,13 @@ impl Error {
 
 impl From<ClientError> for Error {
     fn from(error: ClientError) -> Self {
-        let code = match &error {
+        (&error).into()
+    }
+}
+
+impl From<&ClientError> for Error {
+    fn from(error: &ClientError) -> Self {
+        let code = match error {
             ClientError::InDoubt(_) | ClientError::PartlyRefused(_) => MNEME_ERROR_PUSH_INCOMPLETE,
             _ if error.over_quota().is_some() => MNEME_ERROR_LIMIT,
             ClientError::Config(_) | ClientError::Identity(_) => MNEME_ERROR_CONFIG,

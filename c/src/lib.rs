@@ -14,7 +14,7 @@
 //! # Where what is
 //!
 //! * `error`, `client`, `table`, `bundle`, `pull`, `job`, `device`, `push`, `engram`, `view`,
-//!   `cache`, `log`: the sections of the header.
+//!   `gpu`, `cache`, `log`: the sections of the header.
 //! * `foreign`: checks pointers and turns them into references. `handle`: handles, and forks.
 //! * `background`, `push_queue`: callbacks and background pushes, in safe code. `exit`: the wait
 //!   for those pushes when the process ends.
@@ -30,6 +30,7 @@ mod engram;
 mod error;
 mod exit;
 mod foreign;
+mod gpu;
 mod handle;
 mod job;
 mod limits;

@@ -68,12 +68,7 @@ impl mneme_pull_options {
                 "`reserved` must be 0: zero the options first",
             ));
         }
-        let missing = match self.missing {
-            MNEME_MISSING_DEFAULT => Missing::Default,
-            MNEME_MISSING_ERROR => Missing::Error,
-            MNEME_MISSING_INIT => Missing::Init,
-            other => return Err(Error::unknown("missing", other, "MNEME_MISSING_")),
-        };
+        let missing = missing(self.missing)?;
         Ok(PullOptions {
             deadline: foreign::deadline(self.deadline_us),
             ..PullOptions::missing(missing)
@@ -478,5 +473,16 @@ const fn status_code(status: Status) -> u8 {
         Status::Found => MNEME_STATUS_FOUND,
         Status::Default => MNEME_STATUS_DEFAULT,
         Status::Missing => MNEME_STATUS_MISSING,
+    }
+}
+
+/// The policy of one of `MNEME_MISSING_*`.
+#[inline]
+pub fn missing(policy: u32) -> Result<Missing> {
+    match policy {
+        MNEME_MISSING_DEFAULT => Ok(Missing::Default),
+        MNEME_MISSING_ERROR => Ok(Missing::Error),
+        MNEME_MISSING_INIT => Ok(Missing::Init),
+        other => Err(Error::unknown("missing", other, "MNEME_MISSING_")),
     }
 }

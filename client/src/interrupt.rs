@@ -1,5 +1,6 @@
 //! Lets the thread that waits in a blocking call cancel that call, for example on Ctrl-C.
 
+use std::cell::Cell;
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
@@ -72,6 +73,13 @@ impl Eq for SharedInterrupt {}
 impl std::panic::UnwindSafe for SharedInterrupt {}
 impl std::panic::RefUnwindSafe for SharedInterrupt {}
 
+thread_local!(static IS_IGNORED: Cell<bool> = const { Cell::new(false) });
+
+/// Keeps this thread's calls from polling any interrupt. It is for a library's own threads.
+pub fn ignore_interrupts_on_this_thread() {
+    IS_IGNORED.set(true);
+}
+
 /// The interrupts of a configuration.
 #[derive(Default)]
 pub(crate) struct Interrupts(Option<Interrupt>, Option<SharedInterrupt>);
@@ -81,8 +89,9 @@ impl Interrupts {
         Self(config.interrupt, config.shared_interrupt.clone())
     }
 
-    fn shall_end(&self) -> bool {
-        self.0.is_some_and(|plain| plain.0()) || self.1.as_ref().is_some_and(|shared| shared.0())
+    pub(crate) fn shall_end(&self) -> bool {
+        let shared = || self.1.as_ref().is_some_and(|shared| shared.0());
+        !IS_IGNORED.get() && (self.0.is_some_and(|plain| plain.0()) || shared())
     }
 
     /// Runs `call` until it ends or an interrupt fires, and drives the runtime while it waits. The

@@ -125,6 +125,8 @@ mod view_access;
 mod view_lease;
 mod views;
 
+#[doc(hidden)] // for `mneme_gpu`
+pub use blocking::follow::SwitchListener;
 pub use bundles::reader::{Bundle, BundleVersion};
 pub use bytes::Bytes;
 #[doc(hidden)] // the simulation of caches runs it
@@ -137,6 +139,8 @@ pub use engram::{Engram, Shape, Ticket, Tokens, Vocabulary};
 pub use error::{
     ClientError, Fate, NodeFault, PartFate, PushFailure, Unavailable, UnavailableKeys,
 };
+#[doc(hidden)]
+pub use interrupt::ignore_interrupts_on_this_thread;
 pub use interrupt::{Interrupt, SharedInterrupt};
 pub use many::{Keys, TablePull, TablePush};
 #[doc(hidden)]

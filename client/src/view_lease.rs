@@ -99,6 +99,11 @@ impl ViewLease {
     pub(crate) fn is_valid(&self, now_ns: u64) -> bool {
         self.term.left(now_ns).is_some()
     }
+
+    /// Whether the lease ends later than `time` from now.
+    pub(crate) fn lasts_for(&self, time: Duration) -> bool {
+        self.term.left(now_ns()).is_some_and(|left| left > time)
+    }
 }
 
 /// The state of a lease's thread.

@@ -15,10 +15,10 @@ use mneme_proto::cache::not_for_caches;
 use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::holders::ViewHolder;
-use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{Generation, RegionId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::layout::Layout;
 use mneme_proto::limits::LOCAL_FILES_MAX;
-use mneme_proto::map::TableState;
+use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 
@@ -54,6 +54,10 @@ pub struct View {
     layout: DenseLayout,
     /// `None` for a shard without rows, and for one that this host cannot reach.
     shards: Vec<Option<Attached>>,
+    /// The region of each mapped shard.
+    regions: Vec<(ShardIndex, RegionId, Generation)>,
+    /// See [`ViewHolder::yields`].
+    yields: bool,
     access: ViewAccess,
 }
 
@@ -111,6 +115,39 @@ impl View {
             && self.access.lasts()
     }
 
+    /// Whether the view is valid, and its leases last for at least `time`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_valid_for(&self, time: Duration) -> bool {
+        self.is_valid() && self.access.leases.iter().all(|own| own.lasts_for(time))
+    }
+
+    /// Whether a node may give the memory to another table while it is mapped.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_leased(&self) -> bool {
+        !self.access.leases.is_empty()
+    }
+
+    /// See [`Attached::header`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn header(&self, shard: u32) -> Option<(*const [u8], [(usize, u64); 2])> {
+        Some(self.shards.get(shard as usize)?.as_ref()?.header())
+    }
+
+    /// Whether a map has the view's version, in the regions that the view has mapped.
+    pub(crate) fn is_listed_in(&self, map: &TableMap) -> bool {
+        let is_listed = |&(shard, region, generation): &(ShardIndex, _, _)| {
+            let copies = map.shards[shard.0 as usize].replicas.iter();
+            let mut regions = copies
+                .filter(|copy| !copy.lost)
+                .flat_map(|copy| &copy.region);
+            regions.any(|own| own.region == region && own.generation == generation)
+        };
+        map.generation == self.generation && self.regions.iter().all(is_listed)
+    }
+
     /// Whether a shard has rows that are not mapped.
     fn lacks(&self, shard: u32) -> bool {
         self.shards[shard as usize].is_none() && self.layout.rows_of_shard(shard) > 0
@@ -130,7 +167,7 @@ impl Table {
     /// [`Refusal::Mode`] if the table is not sealed and dense, has a shard out of reach, or is in a
     /// `dax:` pool without `trust=shared`; [`ClientError::Unavailable`].
     pub async fn view(&self) -> Result<View, ClientError> {
-        self.open_view(false).await
+        self.open_view(false, false).await
     }
 
     /// Like [`Table::view`], but leaves out the shards that this host cannot reach.
@@ -138,15 +175,25 @@ impl Table {
     /// # Errors
     /// As [`Table::view`]. At least one shard must be within reach.
     pub async fn partial_view(&self) -> Result<View, ClientError> {
-        self.open_view(true).await
+        self.open_view(true, false).await
     }
 
-    fn open_view(&self, is_partial: bool) -> BoxFuture<'_, Result<View, ClientError>> {
+    /// Like [`Table::view`], for a holder that [yields](ViewHolder::yields).
+    #[doc(hidden)]
+    pub async fn yielding_view(&self) -> Result<View, ClientError> {
+        self.open_view(false, true).await
+    }
+
+    fn open_view(
+        &self,
+        is_partial: bool,
+        yields: bool,
+    ) -> BoxFuture<'_, Result<View, ClientError>> {
         Box::pin(async move {
             let mut tries = 1;
             loop {
                 let router = self.cached().fetch(self.cluster().deadline(None)).await?;
-                match self.view_by(&router, is_partial).await {
+                match self.view_by(&router, is_partial, yields).await {
                     // A version was published or a shard has moved meanwhile.
                     Err(ClientError::Refused(refusal))
                         if tries < TRIES_MAX
@@ -160,7 +207,12 @@ impl Table {
         })
     }
 
-    async fn view_by(&self, router: &Router, is_partial: bool) -> Result<View, ClientError> {
+    async fn view_by(
+        &self,
+        router: &Router,
+        is_partial: bool,
+        yields: bool,
+    ) -> Result<View, ClientError> {
         router.check_served()?;
         router.check_restored()?;
         let name = &router.spec.full_name();
@@ -187,6 +239,8 @@ impl Table {
             generation: router.generation,
             layout,
             shards: vec![None; router.shards() as usize],
+            regions: Vec::new(),
+            yields,
             access: ViewAccess::new(self.cluster().endpoint.identity()),
         };
         let mut copies = router.shards_by_node();
@@ -286,6 +340,7 @@ impl ViewedNode<'_> {
                 generation: self.router.generation,
                 shards: shards.to_vec(),
                 process: std::process::id(),
+                yields: view.yields,
             };
             let (found, files) = self.ask(Some(&session), &request).await?;
             self.map(view, &found, files).await?;
@@ -309,6 +364,7 @@ impl ViewedNode<'_> {
                 table: self.router.table,
                 generation: self.router.generation,
                 shards: shards.to_vec(),
+                yields: view.yields,
             };
             let (found, files) = self.ask(session, &request).await?;
             // Renewals begin before the mapping, which may take longer than a lease.
@@ -363,6 +419,8 @@ impl ViewedNode<'_> {
             let mapped = mapping.await.transpose();
             let mapped = mapped.map_err(|error| Refusal::unavailable(error.to_string()))?;
             let shard = found.shard;
+            let region = (shard, found.region.region, found.region.generation);
+            view.regions.extend(mapped.is_some().then_some(region));
             let place = view.shards.get_mut(shard.0 as usize);
             *place.ok_or(Refusal::NotServed { shard })? = mapped;
         }

@@ -86,6 +86,10 @@ pub(crate) type ErasureLoads = Tag<50, 6>;
 pub(crate) type ErasedFrom = Tag<51, 6>;
 pub(crate) type ResetKeepsRows = Tag<56, 6>;
 pub(crate) type Kept = Tag<57, 6>;
+pub(crate) type ViewYields = Tag<58>;
+pub(crate) type LeasedViewYields = Tag<59>;
+pub(crate) type HolderYields = Tag<60>;
+pub(crate) type SwitchedAt = Tag<61, 6>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";

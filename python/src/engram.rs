@@ -59,7 +59,7 @@ impl Texts {
 }
 
 impl Lookup {
-    fn made(&self, py: Python<'_>) -> PyResult<OpenLookup> {
+    pub(crate) fn made(&self, py: Python<'_>) -> PyResult<OpenLookup> {
         let opened = self.table.get().opened(py)?;
         let found = lock(&self.made).clone();
         if Arc::ptr_eq(&found.0, &opened) {

@@ -2,7 +2,7 @@
 //!
 //! * `link`: one client of a cluster, recreated after a fork. `fork`: values bound to one process.
 //! * `table`, `many`: pulls and pushes of one table, and of several. `rows`: the arrays that they
-//!   take. `arrays`, `dlpack`: the memory of arrays and of tensors, the only unsafe code.
+//!   take. `arrays`, `dlpack`: the memory of arrays and of tensors. `gpu`: lookups on a stream.
 //! * `batch`: the forward and backward passes of `mneme.torch`. `bags`: their arithmetic.
 //! * `jobs`, `notifier`: background calls, and notifying an event loop of their end.
 //!   `loop_pulls`: small pulls that an event loop polls itself. `termination`: SIGTERM in a worker.
@@ -35,6 +35,7 @@ mod errors;
 mod files;
 mod fork;
 mod frames;
+mod gpu;
 mod jobs;
 mod keys;
 mod limits;
@@ -84,6 +85,7 @@ mod _mneme {
         },
         fork::reseed,
         frames::{choose_columns, kind_of_strings, parse_vector},
+        gpu::{GpuLookup, GpuPending},
         jobs::Job,
         keys::string_key,
         link::{Link, configuration},

@@ -507,6 +507,17 @@ impl Table {
         json(py, &Settings::of(self.opened(py)?.table(py)?))
     }
 
+    /// The dtype of each plane as it is stored.
+    fn _plane_dtypes(&self, py: Python<'_>) -> PyResult<Vec<String>> {
+        let spec = self.opened(py)?.table(py)?.spec();
+        Ok(spec
+            .schema
+            .planes
+            .iter()
+            .map(|own| own.dtype.to_string())
+            .collect())
+    }
+
     /// The number of the sealed version that the cached map has, or 0 for mutable rows.
     fn _generation(&self, py: Python<'_>) -> PyResult<u64> {
         Ok(self.opened(py)?.table(py)?.cached_version().1.0)
@@ -796,9 +807,12 @@ impl Table {
         Ok(Scan::new(scan, self.name.clone(), opened.rows.row_bytes))
     }
 
-    /// How often this process has switched the table to another version. It does no I/O.
-    fn _version_switches(&self, py: Python<'_>) -> PyResult<u64> {
-        Ok(self.opened(py)?.table(py)?.version_switches())
+    /// The cluster, the table's id, its version, and the catalogue's revision at the switch to that
+    /// version or 0, from the cached map. A rollback brings a version back, but not that revision.
+    fn _term(&self, py: Python<'_>) -> PyResult<(u64, u64, u64, u64)> {
+        let opened = self.opened(py)?;
+        let (cluster, generation, since) = opened.table(py)?.term();
+        Ok((cluster.0, opened.id.0, generation.0, since))
     }
 
     /// The time of the table's last erasure in the cached map, or 0.

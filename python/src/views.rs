@@ -114,7 +114,8 @@ pub fn wait_for_views(
 ) -> PyResult<()> {
     let views = match views {
         Awaited::OnNode(node) => Views::OnNode(node),
-        Awaited::OfTable(id, false) => Views::OfTable(TableId(id)),
+        Awaited::OfTable(id, false) if force => Views::OfTable(TableId(id)),
+        Awaited::OfTable(id, false) => Views::Lasting(TableId(id)),
         Awaited::OfTable(id, true) => Views::OfOldRegions(TableId(id)),
     };
     let begun = Instant::now();

@@ -11,6 +11,8 @@ use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
 pub enum Views {
     /// All views of a table.
     OfTable(TableId),
+    /// The views of a table that would outlast a drop, because they do not [yield](ViewHolder::yields).
+    Lasting(TableId),
     /// The views of a table's former memory regions, from which its rows have been moved.
     OfOldRegions(TableId),
     /// All views of a node's memory.
@@ -32,6 +34,11 @@ impl Views {
     pub fn holders(&self, client: &Client, force: bool) -> Result<Vec<ViewHolder>, ClientError> {
         match self {
             Self::OfTable(id) => client.view_holders(Some(*id), None, force),
+            Self::Lasting(id) => {
+                let mut holders = client.view_holders(Some(*id), None, force)?;
+                holders.retain(|holder| !holder.yields);
+                Ok(holders)
+            }
             // A client whose access was revoked may hold such views, so each node must answer.
             Self::OfOldRegions(id) => {
                 let mut holders = Vec::new();

@@ -163,7 +163,7 @@ fn relocate(client: &Client, args: &GrantArgs, session: &Session) -> anyhow::Res
         client.relocate_table(&args.table)?;
         return moves::wait(client, awaited, session);
     }
-    holders::warn(client, &Views::OfTable(table.id()), args.force)?;
+    holders::warn(client, &Views::Lasting(table.id()), args.force)?;
     client.relocate_table(&args.table)?;
     let views = Views::OfOldRegions(table.id());
     moves::wait_forcing(client, awaited, args.force.then_some(&views), session)?;

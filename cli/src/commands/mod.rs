@@ -33,6 +33,7 @@ pub mod snapshot;
 mod staleness;
 pub mod status;
 pub mod table;
+mod temporary;
 pub mod tenant;
 mod unreached;
 pub mod upkeep;

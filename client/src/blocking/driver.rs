@@ -29,7 +29,7 @@ use crate::paths::frames::sending::DIRECT;
 
 /// A runtime on the callers' thread. All handles of a client share it.
 pub(crate) struct Driver {
-    interrupts: Interrupts,
+    pub(super) interrupts: Interrupts,
     /// The tasks that may outlive the call that started them.
     background: Background,
     pub(super) runtime: Arc<Runtime>,

@@ -17,6 +17,7 @@
 
 mod convert;
 mod driver;
+pub(crate) mod follow;
 mod internal;
 mod jobs;
 mod many;

@@ -162,6 +162,12 @@ impl Engram {
         &self.table
     }
 
+    /// How token ids are interpreted.
+    #[must_use]
+    pub fn vocabulary(&self) -> Vocabulary {
+        self.vocabulary.clone()
+    }
+
     /// The layout of these tokens' rows in a buffer. `layer` selects one layer by its number in the
     /// model; `None` selects all.
     ///

@@ -50,6 +50,8 @@ use follow::{Following, Next};
 
 const MAP_IS_LATE: &str = "the deadline passed while another call was fetching the map";
 
+pub(crate) type Listen = dyn Fn(u64) + Send + Sync;
+
 /// This client's cached map of one table.
 #[derive(Debug)]
 pub(crate) struct CachedMap {
@@ -70,6 +72,8 @@ pub(crate) struct CachedMap {
     replaced: Notify,
     /// How often `router` has changed to another version.
     switches: AtomicU64,
+    /// Those that are told of each such change.
+    listeners: std::sync::Mutex<Vec<Weak<Listen>>>,
     /// The number of its last switch among those of all tables.
     last_switch: AtomicU64,
     /// The revision at which the table was dropped or its grant revoked, or 0.
@@ -93,6 +97,7 @@ impl CachedMap {
             distances: distances::Schedule::new(),
             replaced: Notify::new(),
             switches: AtomicU64::new(0),
+            listeners: std::sync::Mutex::default(),
             last_switch: AtomicU64::new(0),
             gone_at: AtomicU64::new(0),
             resets: resets::Resets::default(),
@@ -171,6 +176,9 @@ impl CachedMap {
             self.resets.follow(&cached, &router, &self.cluster.resets);
             let replace = || self.replace(with_preference(router, &preference));
             if is_switch {
+                let switches = self.switches.load(Ordering::SeqCst);
+                let tell = |own: &Weak<Listen>| own.upgrade().map(|own| own(switches)).is_some();
+                lock(&self.listeners).retain(tell);
                 let number = self.cluster.switches.count(replace);
                 self.last_switch.store(number, Ordering::SeqCst);
             } else {
@@ -193,6 +201,15 @@ impl CachedMap {
     pub(crate) fn switches(&self) -> u64 {
         let _no_change = self.preference();
         self.switches.load(Ordering::SeqCst)
+    }
+
+    /// Calls `listener` with [`CachedMap::switches`] now, and with its new value before each switch.
+    pub(crate) fn listen(&self, listener: &Arc<Listen>) {
+        let _no_change = self.preference();
+        listener(self.switches.load(Ordering::SeqCst));
+        let mut listeners = lock(&self.listeners);
+        listeners.retain(|own| own.strong_count() > 0);
+        listeners.push(Arc::downgrade(listener));
     }
 
     /// Whether the router has changed to another version since `mark`.

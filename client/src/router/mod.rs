@@ -150,6 +150,8 @@ pub(crate) struct Router {
     pub(crate) is_restoring: bool,
     /// The number of the table's last reset, or 0.
     pub(crate) reset_at: u64,
+    /// The revision of the table's last change of version, or 0.
+    pub(crate) switched_at: u64,
     /// Whether rows are padded: each holds a length and a value of that length.
     pub(crate) is_padded: bool,
     /// Whether any rows are served from disk, or are about to be. Pulls then go by frames.
@@ -250,6 +252,7 @@ impl Router {
             spec: Arc::new(spec),
             is_restoring: map.options.restoring,
             reset_at: map.options.reset_at,
+            switched_at: map.options.switched_at,
             is_padded: map.options.padded,
             is_on_disk,
             is_plain,

@@ -126,6 +126,7 @@ impl Member {
         options.version_notes.clear();
         options.filled_from = None;
         (options.erased_ms, options.reset_at, options.restore_id) = (0, 0, 0);
+        options.switched_at = 0;
         options.sources.clear();
         options.erasure_loads.clear();
         options.erased_from.clear();

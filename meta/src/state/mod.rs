@@ -51,6 +51,7 @@ use mneme_proto::ids::{ClusterId, Generation, Incarnation, NodeId, Revision, Tab
 use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::Revocations;
 use mneme_proto::schema::TableSpec;
+use mneme_proto::version::CLUSTER_VERSION_SIXTH;
 use serde::{Deserialize, Serialize};
 
 use crate::state::answers::Answers;
@@ -339,7 +340,11 @@ impl State {
         let table = &mut self.tables[id];
         let mut nodes = table.followers();
         self.nodes.count_replicas(table, -1);
+        let generation = table.generation;
         change(table);
+        if table.generation != generation && self.upkeep.version >= CLUSTER_VERSION_SIXTH {
+            table.options.switched_at = self.revision.0.max(table.options.switched_at + 1);
+        }
         table.forget_notes_of_ended_versions();
         if !(table.options.restoring && table.takes_pushes()) {
             table.options.kept = None;

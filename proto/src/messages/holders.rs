@@ -33,6 +33,10 @@ pub struct ViewHolder {
     pub bytes: u64,
     /// Whether the node has released any of these shards, so that only views keep them in memory.
     pub is_retired: bool,
+    /// Whether the holder closes the view by itself once its version is withdrawn or moved, as a
+    /// lookup on a GPU does.
+    #[rkyv(with = crate::tags::HolderYields)]
+    pub yields: bool,
     /// The table's tenant.
     #[rkyv(with = rkyv::with::Skip)]
     pub tenant: Option<String>,

@@ -156,6 +156,9 @@ pub enum NodeRequest {
         generation: TableGeneration,
         shards: Vec<ShardIndex>,
         process: u32,
+        /// See [`ViewHolder::yields`].
+        #[rkyv(with = crate::tags::ViewYields)]
+        yields: bool,
     },
     /// List the zero-copy views of one table or of all. With `revoke`, first end the views that
     /// hold shards which the node has released.
@@ -178,6 +181,8 @@ pub enum NodeRequest {
         table: TableId,
         generation: TableGeneration,
         shards: Vec<ShardIndex>,
+        #[rkyv(with = crate::tags::LeasedViewYields)]
+        yields: bool,
     },
     /// Renew the lease of a `LeaseView`.
     RenewView { lease: u64 },

@@ -151,6 +151,11 @@ pub struct TableOptions {
     #[rkyv(with = crate::tags::ResetAt)]
     #[serde(default, with = "crate::tags::ResetAt")]
     pub reset_at: u64,
+    /// The catalogue's revision at the table's last change of version, or 0. Unlike the version's
+    /// number, it does not come back with a rollback. Only the catalogue sets it.
+    #[rkyv(with = crate::tags::SwitchedAt)]
+    #[serde(default, with = "crate::tags::SwitchedAt")]
+    pub switched_at: u64,
     /// While it is `restoring`: the rows that it had before, if its nodes keep them. Only the
     /// catalogue sets it.
     #[rkyv(with = crate::tags::Kept)]

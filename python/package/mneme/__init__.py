@@ -8,9 +8,10 @@
 
 `mneme.dev()` starts a cluster of its own for a test or a notebook. Everything is typed; `help` on a
 class tells shapes and errors. Rows of Engram tables by the tokens of a text: `mneme.engram`.
+Lookups on a CUDA stream: `mneme.gpu`.
 """
 
-from mneme import engram
+from mneme import engram, gpu
 from mneme._mneme import Pushed, Registration, string_key
 from mneme._mneme import __version__ as __version__
 from mneme.arrays import string_keys
@@ -42,6 +43,7 @@ from mneme.errors import (
     TableExistsError,
     TableStateError,
     UnavailableError,
+    UnsupportedError,
 )
 from mneme.files import Exported, Imported
 from mneme.snapshots import Created, PendingSnapshot, Repositories, Snapshots
@@ -93,11 +95,13 @@ __all__ = [
     "TableStateError",
     "Tenants",
     "UnavailableError",
+    "UnsupportedError",
     "VersionJob",
     "View",
     "connect",
     "dev",
     "engram",
+    "gpu",
     "string_key",
     "string_keys",
 ]

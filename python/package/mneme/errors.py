@@ -70,6 +70,10 @@ class ConfigError(MnemeError, ValueError):
     """There is no usable configuration, or its certificates cannot be used."""
 
 
+class UnsupportedError(MnemeError):
+    """This process has no GPU that can look rows up. Pull them on the host instead."""
+
+
 class InvalidError(MnemeError, ValueError):
     """A shape, mode or option that does not fit the table. Nothing was sent or changed."""
 

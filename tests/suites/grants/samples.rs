@@ -381,9 +381,11 @@ every!(node_requests(of: &Target) -> NodeRequest {
         generation: GENERATION,
         shards: vec![SHARD],
         process: 1,
+        yields: false,
     },
     NodeRequest::LeaseView { .. } => NodeRequest::LeaseView {
         process: 1,
+        yields: false,
         lease: 1,
         table: of.id,
         generation: GENERATION,

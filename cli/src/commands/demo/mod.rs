@@ -3,31 +3,24 @@
 
 mod bundle;
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use anyhow::Context;
 use clap::Args;
 use mneme_admin::reports::Whereabouts;
 use mneme_cli_core::demo::{Line, embeddings, engram, training};
 use mneme_client::blocking::Client;
-use mneme_client::{PathChoice, Rdma};
-use mneme_memory::PoolSpec;
+use mneme_client::{ClientConfig, PathChoice, Rdma};
 use mneme_server::limits::BUSY_POLL_US_DEFAULT;
 use serde::Serialize;
 
+use super::Session;
 use super::bench::PathWord;
-use super::{Session, runtime};
-use crate::cluster::{Cluster, ClusterOptions};
+use super::temporary::with_cluster;
 use crate::output::{bytes, columns, count};
 use crate::serving::ServingArgs;
-use crate::settings::ConfigFile;
 
 /// Nodes of the demo's cluster.
 const NODES: u32 = 2;
-
-/// Memory of each node: the demo's tables take about 100 MiB together.
-const NODE_BYTES: u64 = 1 << 30;
 
 /// Run a demonstration on a real table: import, seal, pull, train, roll back.
 ///
@@ -46,24 +39,6 @@ pub struct DemoArgs {
     /// The path to take [default: the cheapest].
     #[arg(long, value_name = "PATH")]
     path: Option<PathWord>,
-}
-
-/// A temporary directory that is removed on drop.
-struct Temporary(PathBuf);
-
-impl Temporary {
-    fn new() -> anyhow::Result<Self> {
-        let dir = std::env::temp_dir().join(format!("mneme-demo-{}", std::process::id()));
-        mneme_net::private::directory(&dir, |_| true).with_context(|| dir.display().to_string())?;
-        Ok(Self(dir))
-    }
-}
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        // What cannot be removed is left to the system's cleaning of its temporary directory.
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
 }
 
 #[derive(Serialize)]
@@ -92,29 +67,13 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
         PathChoice::Rdma => Rdma::Open(Rdma::default().open()?),
         _ => Rdma::Off,
     };
-    let dir = Temporary::new()?;
-    let runtime = runtime()?;
-    let options = ClusterOptions {
-        dir: dir.0.clone(),
-        nodes: Some(NODES),
-        members: None,
-        listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
-        memory: vec![PoolSpec::dram(NODE_BYTES)],
-        http: None,
-        serving,
-    };
-    let cluster = runtime.block_on(async {
-        let cluster = Cluster::start(options).await?;
-        cluster.served().await?;
-        anyhow::Ok(cluster)
+    let report = with_cluster("demo", NODES, serving, |dir, config| {
+        print_step(
+            session,
+            format!("a cluster of {NODES} nodes in {}", dir.display()),
+        );
+        tour(args, session, ClientConfig { path, ..config })
     })?;
-    print_step(
-        session,
-        format!("a cluster of {NODES} nodes in {}", dir.0.display()),
-    );
-    let shown = tour(args, session, cluster.config(), path);
-    runtime.block_on(cluster.shutdown());
-    let report = shown?;
     session.print(&report, || {
         let header = ["", "rows/s", "bytes/s", "p50", "p99", "calls"];
         let lines = report.lines.iter().map(|line| {
@@ -132,15 +91,8 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
     })
 }
 
-fn tour(
-    args: &DemoArgs,
-    session: &Session,
-    config: &std::path::Path,
-    path: PathChoice,
-) -> anyhow::Result<Report> {
-    let file = ConfigFile::load(config)?;
-    let mut config = file.client()?.config;
-    config.path = path;
+fn tour(args: &DemoArgs, session: &Session, mut config: ClientConfig) -> anyhow::Result<Report> {
+    let path = config.path;
     config.deadline = session.deadline.unwrap_or(config.deadline);
     let client = Client::connect(config)?;
     let say = &|line| print_step(session, line);

@@ -3,6 +3,7 @@
 
 mod dax;
 mod finding;
+mod gpu_test;
 mod host;
 mod huge_pages;
 mod kernel;
@@ -41,6 +42,10 @@ pub struct DoctorArgs {
     /// latency and bandwidth on each, and try the features that mneme uses.
     #[arg(long, value_name = "NODE", conflicts_with = "no_rdma")]
     rdma_test: Option<String>,
+    /// Instead, try and time each way of looking rows up on each GPU of this host. It starts a
+    /// small cluster of its own.
+    #[arg(long, conflicts_with = "rdma_test")]
+    gpu_test: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -73,6 +78,7 @@ impl Report {
 pub fn run(args: DoctorArgs, session: &Session) -> anyhow::Result<()> {
     let report = match &args.rdma_test {
         Some(node) => Report::new(rdma_test::check(node, args.rdma.choice(), session)?),
+        None if args.gpu_test => Report::new(gpu_test::check()?),
         None => {
             let host = Host::at("/");
             let mut findings = Report::of(&host, &args.rdma.choice()).findings;

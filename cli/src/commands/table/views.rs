@@ -72,7 +72,7 @@ pub(super) fn drop(args: &DropArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
     // The catalogue refuses to drop a protected table, so there is nothing to wait for.
     let may_wait = Views::are_possible(&table) && !table.map().options.protected;
-    let views = may_wait.then(|| Views::OfTable(table.id()));
+    let views = may_wait.then(|| Views::Lasting(table.id()));
     if let Some(views) = &views {
         holders::warn(&client, views, args.force)?;
         if !args.force {
@@ -84,8 +84,8 @@ pub(super) fn drop(args: &DropArgs, session: &Session) -> anyhow::Result<()> {
         }
     }
     client.drop_table(&args.name)?;
-    if let Some(views) = views.filter(|_| args.force) {
-        holders::wait(&client, &views, true, session)?;
+    if may_wait && args.force {
+        holders::wait(&client, &Views::OfTable(table.id()), true, session)?;
     }
     client.close();
     Outcome::new(&args.name, "dropped", None).print(session)

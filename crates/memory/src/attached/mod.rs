@@ -196,6 +196,14 @@ impl Attached {
         self.inner.views.current().slot(0, 0)
     }
 
+    /// The header page, and the offsets and values of the words in it that change before a sealed
+    /// region's memory does. A reader that cannot call `is_live`, such as a GPU, compares them.
+    #[must_use]
+    pub fn header(&self) -> (*const [u8], [(usize, u64); 2]) {
+        let views = &self.inner.views;
+        views.page().marks(&views.snapshot)
+    }
+
     /// The number of rows as of the region's last growth or sealing; 0 once it is released.
     #[must_use]
     pub fn rows(&self) -> u64 {

@@ -417,6 +417,15 @@ impl MappedPage {
         }
     }
 
+    /// The page, and the offsets and values that its state and its generation have in `snapshot`.
+    pub(crate) fn marks(self, snapshot: &HeaderSnapshot) -> (*const [u8], [(usize, u64); 2]) {
+        const FIRST: usize = offset_of!(RawHeader, shard);
+        let [_, shard, _, generation, _] = snapshot.identity;
+        let state = u64::from(snapshot.state) << 32 | shard;
+        let page = std::ptr::slice_from_raw_parts(self.0, PAGE);
+        (page, [(FIRST, state), (FIRST + 16, generation)])
+    }
+
     /// Starts to flush the cache line that [`MappedPage::snapshot`] reads.
     pub(crate) fn flush(self) {
         // SAFETY: the page is mapped (see `new`).

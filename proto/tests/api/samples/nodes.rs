@@ -22,6 +22,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
             table: TABLE,
             generation: GENERATION,
             shards: vec![SHARD],
+            yields: false,
         },
         NodeRequest::RenewView { lease: 82 },
         NodeRequest::CloseView { lease: 82 },
@@ -163,6 +164,7 @@ fn requests_of_wire_3() -> Vec<NodeRequest> {
             generation: GENERATION,
             shards: vec![SHARD],
             process: 80,
+            yields: false,
         },
         NodeRequest::Holders {
             table: Some(TABLE),

@@ -119,9 +119,10 @@ impl Service {
                 generation,
                 shards,
                 process,
+                yields,
                 ..
             } => {
-                let viewer = Viewer::connected(caller.local()?, process);
+                let viewer = Viewer::connected(caller.local()?, process, yields);
                 return self.open_view(viewer, table(), generation, shards).await;
             }
             NodeRequest::LeaseView {
@@ -129,9 +130,10 @@ impl Service {
                 lease,
                 generation,
                 shards,
+                yields,
                 ..
             } => {
-                let viewer = Viewer::leasing(peer, lease, process, caller.local.is_some());
+                let viewer = Viewer::leasing(peer, lease, process, yields, caller.local.is_some());
                 return self.open_view(viewer, table(), generation, shards).await;
             }
             NodeRequest::RenewView { lease } => sharing.renew_view(peer, lease)?,

@@ -76,18 +76,20 @@ pub(crate) struct Viewer {
     hold: Hold,
     certificate: Arc<Certificate>,
     process: u32,
+    yields: bool,
     /// Whether it has asked over the local socket, which passes file descriptors.
     is_local: bool,
 }
 
 impl Viewer {
     /// A process that holds its view by a connection to the local socket.
-    pub(crate) fn connected(peer: &LocalPeer, process: u32) -> Self {
+    pub(crate) fn connected(peer: &LocalPeer, process: u32, yields: bool) -> Self {
         Self {
             id: ViewId::Session(peer.session),
             hold: Hold::Connection(peer.token),
             certificate: Arc::clone(&peer.certificate),
             process,
+            yields,
             is_local: true,
         }
     }
@@ -97,6 +99,7 @@ impl Viewer {
         certificate: &Certificate,
         lease: u64,
         process: u32,
+        yields: bool,
         is_local: bool,
     ) -> Self {
         Self {
@@ -104,6 +107,7 @@ impl Viewer {
             hold: Hold::new_lease(),
             certificate: Arc::new(certificate.clone()),
             process,
+            yields,
             is_local,
         }
     }
@@ -156,6 +160,7 @@ impl View {
         holder.principal = self.viewer.certificate.grantee().to_string();
         holder.generation = self.generation;
         holder.process = self.viewer.process;
+        holder.yields = self.viewer.yields;
         holder.bytes = self.shards.values().map(|shard| shard.bytes()).sum();
         holder.is_retired = self.retired().next().is_some();
         holder
