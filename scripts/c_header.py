@@ -34,6 +34,7 @@ TYPES = {
     "c_void": "void",
     "f32": "float",
     "f64": "double",
+    "i32": "int32_t",
     "i64": "int64_t",
     "u8": "uint8_t",
     "u32": "uint32_t",
