@@ -302,7 +302,8 @@ def members(cls: type) -> Iterator[tuple[str, Any]]:
 
 def class_text(cls: type) -> Iterator[str]:
     yield from paragraphs(inspect.cleandoc(cls.__doc__ or ""))
-    if cls in (mneme.engram.Engram, mneme.engram.Geometry):  # calls return all other classes
+    # Calls return all other classes.
+    if cls in (mneme.engram.Engram, mneme.engram.Geometry, mneme.gpu.Lookup, mneme.gpu.Source):
         yield signature(cls.__name__, cls)
     if attributes := attributes_of(cls):
         yield table(("attribute", "meaning"), ((f"`{n}`", text) for n, text in attributes))
@@ -320,7 +321,7 @@ def class_text(cls: type) -> Iterator[str]:
 
 def python_api() -> str:
     parts = []
-    for module in (mneme, mneme.engram):
+    for module in (mneme, mneme.engram, mneme.gpu):
         for name, item in exported(module):
             if is_exception(item):
                 continue

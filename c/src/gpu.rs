@@ -19,9 +19,10 @@ use crate::handle::{self, Handle};
 use crate::pull::missing;
 use crate::table::{Table, mneme_table};
 
-/// Looks rows up on a CUDA stream, from ids in GPU memory into GPU memory. The host never waits, and
-/// a CUDA graph can capture the calls. One lookup is under way at a time: streams or graphs that may
-/// overlap each need their own. Streams belong to the GPU's primary context, as the runtime's do.
+/// Looks rows up on a CUDA stream, from ids in GPU memory into GPU memory. The host never waits,
+/// and a CUDA graph can capture the calls. One lookup is under way at a time: streams or graphs
+/// that may overlap each need their own. Streams belong to the GPU's primary context, as the
+/// runtime's do.
 pub type mneme_gpu_lookup = Handle<GpuLookup>;
 
 /// The GPU reads a sealed dense table in a node's memory.
@@ -31,8 +32,8 @@ pub const MNEME_GPU_WAY_ORDERED: u32 = 1;
 /// The caller waits for the stream and the pull, so a capture is refused.
 pub const MNEME_GPU_WAY_HOST: u32 = 2;
 
-/// The caller uses `mneme_gpu_lookup_check` before it uses results. A failed lookup then writes NaN,
-/// or zeros for integers. Without this flag it traps, which ends the CUDA context.
+/// The caller uses `mneme_gpu_lookup_check` before it uses results. A failed lookup then writes
+/// NaN, or zeros for integers. Without this flag it traps, which ends the CUDA context.
 pub const MNEME_GPU_CHECKED: u32 = 1;
 
 /// The options of a lookup.
@@ -112,8 +113,9 @@ pub struct mneme_gpu_out {
     form: u32,
 }
 
-/// Creates a lookup for up to 64 sources of one client. It tries each way, and returns when the tables
-/// that the GPU can read are registered with it. After `MNEME_ERROR_NO_GPU`, use `mneme_pull`.
+/// Creates a lookup for up to 64 sources of one client. It tries each way, and returns when the
+/// tables that the GPU can read are registered with it. After `MNEME_ERROR_NO_GPU`, use
+/// `mneme_pull`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_gpu_lookup_open(
     sources: *const mneme_gpu_source,
@@ -191,8 +193,8 @@ pub unsafe extern "C" fn mneme_gpu_lookup_begin(
     })
 }
 
-/// The second half. Without outputs it cancels the lookup. If the stream is another than that of the
-/// first half, the caller orders the two.
+/// The second half. Without outputs it cancels the lookup. If the stream is another than that of
+/// the first half, the caller orders the two.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_gpu_lookup_finish(
     lookup: *const mneme_gpu_lookup,
@@ -210,8 +212,8 @@ pub unsafe extern "C" fn mneme_gpu_lookup_finish(
     })
 }
 
-/// Returns the error of a lookup that has failed since the last check. It does not wait for the GPU,
-/// so call it after the wait that the results need anyway.
+/// Returns the error of a lookup that has failed since the last check. It does not wait for the
+/// GPU, so call it after the wait that the results need anyway.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_gpu_lookup_check(lookup: *const mneme_gpu_lookup) -> c_int {
     // SAFETY: the conventions.

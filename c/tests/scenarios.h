@@ -40,4 +40,5 @@ void signals(void), forks(void), close_at_exit(void), panics(void), allocations(
 void failures_at_exit(void), stalled_table(void), queued_push(void);
 void pushes_at_exit(void), too_large(void);
 void cold_push(void), cold_client(void), crowd(void), small_stack(void);
+void gpu_lookups(void), gpu_refusals(void);
 void mistakes(void), bundles(void), monitoring(void), device_refusals(void), device_pulls(void);

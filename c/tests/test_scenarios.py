@@ -10,7 +10,7 @@ import signal
 import subprocess
 
 import pytest
-from support import BUILT, DIM, KEYS, Cluster
+from support import ROOT, shell, BUILT, DIM, KEYS, Cluster
 
 PATHS = ["local", "tcp", "quic"]
 # Unoptimized code has much larger stack frames.
@@ -47,6 +47,14 @@ def test_on_any_path(cluster: Cluster, scenarios: pathlib.Path, name: str) -> No
 def test_without_sanitizer(cluster: Cluster, scenarios: pathlib.Path, name: str, path: str) -> None:
     """One replaces malloc, and the sanitizer's own malloc is not safe across a fork."""
     cluster.play([scenarios.with_name("plain"), name, path])
+
+
+@pytest.mark.parametrize(("name", "profile"), [("gpu_lookups", ""), ("gpu_refusals", "no-device")])
+def test_on_a_gpu(cluster: Cluster, scenarios: pathlib.Path, name: str, profile: str) -> None:
+    """The sanitizer cannot follow the stand-in's fibers."""
+    libraries = f"{shell('tests/cuda/build', ROOT).strip()}:{os.environ['LD_LIBRARY_PATH']}"
+    variables = f"LD_LIBRARY_PATH={libraries}", f"MNEME_CUDA_PROFILE={profile}"
+    cluster.play([*variables, scenarios.with_name("plain"), name, "auto"])
 
 
 def play_with_pause(

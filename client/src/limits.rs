@@ -371,6 +371,10 @@ pub(crate) const VIEW_ACCESS_KEPT: Duration = Duration::from_millis(50);
 /// How often the lease of a view is renewed. A renewal also brings the news of a revocation.
 pub(crate) const VIEW_RENEWED_EVERY: Duration = Duration::from_millis(250);
 
+/// How often the view of a GPU's lookup asks its node whether the version was withdrawn. A pull in
+/// place learns that with its lease, which lasts 2 s.
+pub(crate) const VIEW_CONFIRMED_EVERY: Duration = Duration::from_secs(1);
+
 /// How long a closed view tries to tell its node, which otherwise waits for the end of the lease.
 pub(crate) const VIEW_CLOSED_WITHIN: Duration = Duration::from_secs(1);
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use mneme_host::clock;
 use mneme_memory::attached::{Attached, gather};
+use mneme_net::background::boxed;
 use mneme_proto::cache::not_for_caches;
 use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
 use mneme_proto::dense::DenseLayout;
@@ -24,7 +25,7 @@ use mneme_proto::schema::TableSpec;
 
 use crate::client::Client;
 use crate::error::{ClientError, NodeFault};
-use crate::limits::{HOLDERS_LISTED_WITHIN, TRIES_MAX, VIEWS_REVOKED_WITHIN};
+use crate::limits::{HOLDERS_LISTED_WITHIN, TRIES_MAX, VIEW_CONFIRMED_EVERY, VIEWS_REVOKED_WITHIN};
 use crate::maps::nodes::unexpected;
 use crate::options::PathChoice;
 use crate::paths::frames::exchange::control;
@@ -33,6 +34,7 @@ use crate::paths::frames::socket::SocketSession;
 use crate::router::{NodeRoute, Router};
 use crate::snapshots::Node;
 use crate::table::Table;
+use crate::task::AbortOnDrop;
 use crate::view_access::ViewAccess;
 use crate::view_lease::ViewLease;
 
@@ -58,6 +60,8 @@ pub struct View {
     regions: Vec<(ShardIndex, RegionId, Generation)>,
     /// See [`ViewHolder::yields`].
     yields: bool,
+    /// The task that asks a node whether the version was withdrawn, if the view yields.
+    asking: Option<AbortOnDrop<()>>,
     access: ViewAccess,
 }
 
@@ -241,6 +245,7 @@ impl Table {
             shards: vec![None; router.shards() as usize],
             regions: Vec::new(),
             yields,
+            asking: None,
             access: ViewAccess::new(self.cluster().endpoint.identity()),
         };
         let mut copies = router.shards_by_node();
@@ -268,6 +273,10 @@ impl Table {
                     fault = Some(why);
                 }
                 added => added?,
+            }
+            if yields && view.asking.is_none() && !view.regions.is_empty() {
+                let asking = node.ask_for_withdrawal();
+                view.asking = Some(AbortOnDrop(self.cluster().runtime.spawn(boxed(asking))));
             }
         }
         let is_enough = is_partial && view.shards.iter().any(Option::is_some);
@@ -377,6 +386,33 @@ impl ViewedNode<'_> {
             self.map(view, &found, files).await?;
         }
         Ok(())
+    }
+
+    /// Has the map refreshed once the node has withdrawn the version. The catalogue's announcement
+    /// may be late, as after the loss of its leader, and the view's reader makes no pull that the
+    /// node could refuse.
+    fn ask_for_withdrawal(&self) -> impl Future<Output = ()> + use<> {
+        let (link, map) = (self.link.clone(), self.table.cached().clone());
+        let generation = self.router.generation;
+        // A view of no shards holds nothing.
+        let request = NodeRequest::LeaseView {
+            process: std::process::id(),
+            lease: 0,
+            table: self.router.table,
+            generation,
+            shards: Vec::new(),
+            yields: true,
+        };
+        async move {
+            while map.router().generation == generation {
+                tokio::time::sleep(VIEW_CONFIRMED_EVERY).await;
+                let deadline = clock::now() + VIEW_CONFIRMED_EVERY;
+                let answer = control(&link, PathChoice::Quic, &request, deadline).await;
+                if matches!(answer, Err(NodeFault::Refused(why)) if why.wants_new_map()) {
+                    map.refresh_soon(&map.router());
+                }
+            }
+        }
     }
 
     async fn session(&self) -> Result<SocketSession, ClientError> {

@@ -108,6 +108,27 @@ fn a_paused_leader_gives_no_stale_answer_when_it_resumes() {
     assert_ne!(group.leader(), leader);
 }
 
+/// A GPU that reads a view makes no pull that a node could refuse, and its client's watch notices a
+/// silent leader only after half a minute (I-8).
+#[test]
+fn the_client_of_a_gpu_follows_a_publish_that_its_silent_leader_does_not_announce() {
+    let mut group = Group::start();
+    let client = group.client();
+    Rows::create(&client, dense("source", 1000, 4, sgd(1.0)));
+    group.ok("table publish t --from source");
+    let tables = [(); 2].map(|()| group.client().table("t").expect("the table"));
+    let _yielding = tables[0].yielding_view().expect("a view");
+    let _lasting = tables[1].view().expect("a view");
+    let leader = group.leader();
+    group.member(leader).pause();
+    let others = Vec::from_iter((1..=3).filter(|id| *id != leader));
+    group.mneme_of(&others).ok("table publish t --from source");
+    wait_until(limits::SOON, "the switch", || {
+        tables[0].version_switches() == 1
+    });
+    assert_eq!(tables[1].version_switches(), 0, "the catalogue has told it");
+}
+
 /// With two of three members gone, commands fail and say why. Warm pulls continue, those of
 /// mutable rows until the node's lease ends (I-3, I-9).
 #[test]

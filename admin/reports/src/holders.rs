@@ -11,7 +11,8 @@ use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
 pub enum Views {
     /// All views of a table.
     OfTable(TableId),
-    /// The views of a table that would outlast a drop, because they do not [yield](ViewHolder::yields).
+    /// The views of a table that would outlast a drop, because they do not
+    /// [yield](ViewHolder::yields).
     Lasting(TableId),
     /// The views of a table's former memory regions, from which its rows have been moved.
     OfOldRegions(TableId),

@@ -96,8 +96,8 @@ impl Ids {
     }
 }
 
-/// A number in GPU memory that says how many entries of the ids' outer axis are looked up. The other
-/// ids are not read, and their rows are zeros. It is for graphs of a padded batch.
+/// A number in GPU memory that says how many entries of the ids' outer axis are looked up. The
+/// other ids are not read, and their rows are zeros. It is for graphs of a padded batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Count {
     /// The address of an `i32`.

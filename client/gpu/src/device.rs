@@ -1,7 +1,8 @@
 //! A GPU with the kernel loaded, and the driver's objects as owned values.
 //!
 //! Any thread of the process may be capturing a graph, so all calls run in the relaxed mode of
-//! capture, and none waits for the whole device. Only freeing may, so a thread of its own does that.
+//! capture, and none waits for the whole device. Only freeing may, so a thread of its own does
+//! that.
 
 use std::any::Any;
 use std::ffi::{CStr, c_int, c_void};

@@ -139,7 +139,8 @@ impl Lookup {
     ///
     /// # Errors
     /// [`GpuError::Unsupported`] if no way works. [`GpuError::Invalid`] for a source that is not
-    /// possible. [`GpuError::Pull`] if the client's interrupt fires, or a table is another client's.
+    /// possible. [`GpuError::Pull`] if the client's interrupt fires, or a table is another
+    /// client's.
     pub fn new(
         client: &Client,
         sources: Vec<Source>,
@@ -293,15 +294,16 @@ impl Lookup {
         mut stages: u32,
     ) -> Result<(), GpuError> {
         let Shared { slot, calls, .. } = &*self.shared;
-        // SAFETY: the stream and the arrays are the caller's. The thread keeps the slot while a graph
-        // has `users`, and until the kernels of all counted calls have run.
+        // SAFETY: the stream and the arrays are the caller's. The thread keeps the slot while a
+        // graph has `users`, and until the kernels of all counted calls have run.
         unsafe {
             let graph = slot.device.capture(stream)?;
             call.is_captured = graph.is_some().into();
             if let Some(why) = &self.host.waits_because {
                 require!(
                     graph.is_none(),
-                    "a CUDA graph cannot replay this lookup, which makes the host wait, because {why}: look up before the graph"
+                    "a CUDA graph cannot replay this lookup, which makes the host wait, because \
+                     {why}: look up before the graph"
                 );
                 if stages == ASK | WAIT | GATHER {
                     self.launch(stream, call, ASK)?;
@@ -370,7 +372,8 @@ impl Lookup {
         self.host.waits_because.clone().or_else(of_tables)
     }
 
-    /// The bytes that a row of a source has in this form. `None` if there is no such source or form.
+    /// The bytes that a row of a source has in this form. `None` if there is no such source or
+    /// form.
     #[must_use]
     pub fn row_bytes(&self, source: usize, form: Form) -> Option<usize> {
         Some(form.row_bytes(self.shared.slot.plans.get(source)?)?.0 as usize)

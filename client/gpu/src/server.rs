@@ -1,6 +1,6 @@
-//! The thread of a lookup. It answers the GPU's requests with ordinary pulls, offers it versions, and
-//! renews their term. The GPU may be waiting for it, so it never calls the driver while the lookup
-//! is in use, and it answers after every error.
+//! The thread of a lookup. It answers the GPU's requests with ordinary pulls, offers it versions,
+//! and renews their term. The GPU may be waiting for it, so it never calls the driver while the
+//! lookup is in use, and it answers after every error.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -79,7 +79,7 @@ impl Source {
             self.rows
                 .as_ref()
                 .is_none_or(|rows| is_dense && !rows.is_empty() && rows.end <= IDS_END),
-            "rows must be a range of a dense table that is not empty, and '{name}' has no such range"
+            "rows are no range of table '{name}': give one that is not empty, of a dense table"
         );
         require!(
             self.engram.is_none() || self.rows.is_none() && self.padding_id.is_none(),

@@ -27,8 +27,8 @@ impl Timer {
         self.base.0 + passed_ns - passed_ns / TIMER_DRIFT
     }
 
-    /// Takes the latest report, which was read before `now`. A new one that is read late says little,
-    /// so it counts only if it raises the bound, or shows that the timer was set back.
+    /// Takes the latest report, which was read before `now`. A new one that is read late says
+    /// little, so it counts only if it raises the bound, or shows that the timer was set back.
     pub(crate) fn observe(&mut self, reported_ns: u64, now: Instant) {
         let (last_ns, last_read) = std::mem::replace(&mut self.seen, (reported_ns, now));
         let expected = self.at(last_read)..self.at(now);

@@ -102,8 +102,8 @@ fn made_up(keys: impl Iterator<Item = u64>, number: u64) -> Vec<u8> {
     Vec::from_iter(keys.flat_map(words)).as_bytes().to_vec()
 }
 
-/// Tries the exchange with the host. Returns why the GPU cannot wait for an answer, if the host must
-/// wait instead, and the GPU's timer.
+/// Tries the exchange with the host. Returns why the GPU cannot wait for an answer, if the host
+/// must wait instead, and the GPU's timer.
 ///
 /// # Errors
 /// [`GpuError::Unsupported`] if neither works.

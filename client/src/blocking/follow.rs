@@ -31,8 +31,8 @@ impl Table {
         Arc::ptr_eq(self.inner.cached(), other.inner.cached())
     }
 
-    /// Calls `listener` with [`Table::version_switches`] now, and with the new count before any pull
-    /// uses another version. It runs under the map's lock, so it must not call the client.
+    /// Calls `listener` with [`Table::version_switches`] now, and with the new count before any
+    /// pull uses another version. It runs under the map's lock, so it must not call the client.
     #[must_use]
     pub fn before_switch(&self, listener: impl Fn(u64) + Send + Sync + 'static) -> SwitchListener {
         let listener: SwitchListener = Arc::new(listener);

@@ -203,7 +203,8 @@ impl CachedMap {
         self.switches.load(Ordering::SeqCst)
     }
 
-    /// Calls `listener` with [`CachedMap::switches`] now, and with its new value before each switch.
+    /// Calls `listener` with [`CachedMap::switches`] now, and with its new value before each
+    /// switch.
     pub(crate) fn listen(&self, listener: &Arc<Listen>) {
         let _no_change = self.preference();
         listener(self.switches.load(Ordering::SeqCst));

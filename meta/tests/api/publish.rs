@@ -282,6 +282,46 @@ fn an_erasure_passes_the_protection_and_keeps_the_previous_version() {
     assert_eq!(cluster.map(table).previous.0, 0);
 }
 
+/// Members of cluster version 5 do not record it, and all members must have the same state.
+#[test]
+fn the_revision_of_a_switch_does_not_come_back_with_a_rollback() {
+    for version in [5, 6] {
+        let mut cluster = Cluster::new();
+        let (who, versions) = (Announcer::Member(1), Versions::new(1, version, "0.8.0"));
+        cluster.state.apply(Command::Announce { who, versions });
+        let (change, members) = (Maintenance::Finalize, vec![1]);
+        cluster.state.apply(Command::Maintain { change, members });
+        let mut nodes = cluster.register_all(["n1"]);
+        let table = cluster.served_table(spec("t"), &mut nodes);
+        let first = loaded(&mut cluster, table, &mut nodes);
+        publish_all(&mut cluster, &[&first]);
+        let mut seen = vec![cluster.map(table).options.switched_at];
+        let second = loaded(&mut cluster, table, &mut nodes);
+        assert_eq!(
+            cluster.map(table).options.switched_at,
+            seen[0],
+            "a load is no switch"
+        );
+        let back = Switch {
+            from: second.to,
+            ..first
+        };
+        for switch in [&second, &back] {
+            assert_matches!(publish_all(&mut cluster, &[switch]), Outcome::Done { .. });
+            assert_eq!(cluster.map(table).generation, switch.to);
+            seen.push(cluster.map(table).options.switched_at);
+        }
+        if version == 5 {
+            assert_eq!(seen, [0; 3]);
+        } else {
+            assert!(
+                0 < seen[0] && seen[0] < seen[1] && seen[1] < seen[2],
+                "{seen:?}"
+            );
+        }
+    }
+}
+
 #[test]
 fn only_the_last_command_that_has_marked_a_table_completes_it() {
     let mut cluster = Cluster::new();

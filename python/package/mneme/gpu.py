@@ -19,7 +19,7 @@ from mneme import _mneme, arrays, engram, gpu_arrays
 from mneme.errors import MnemeError, UnsupportedError
 from mneme.table import Table, checked_table
 
-__all__ = ["Lookup", "Pending", "Source", "UnsupportedError"]
+__all__ = ["Lookup", "Pending", "Source"]
 
 
 class Source:

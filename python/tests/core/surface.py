@@ -22,7 +22,7 @@ RECORD = pathlib.Path(__file__).with_name("surface.json")
 TORCH_RECORD = RECORD.parents[1] / "torch/surface.json"
 
 #: Modules that programs import.
-MODULES = ("mneme", "mneme.engram", "mneme.errors")
+MODULES = ("mneme", "mneme.engram", "mneme.errors", "mneme.gpu")
 
 #: What programs use by syntax.
 PROTOCOLS = ("__enter__", "__exit__", "__await__", "__reduce__")

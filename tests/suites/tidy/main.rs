@@ -36,7 +36,11 @@ const LAYERS: &[&[&[&str]]] = &[
         "crates/snapshot",
         "crates/net",
     ]],
-    &[&["meta"], &["server/core", "server"], &["client"]],
+    &[
+        &["meta"],
+        &["server/core", "server"],
+        &["client", "client/gpu"],
+    ],
     &[&["admin/files", "admin/reports", "admin"], &["c"]],
     &[&[
         "cli/allocator",
@@ -178,6 +182,7 @@ fn unsafe_code_stays_where_it_may_be() {
     let allowed = [
         "crates/memory/",
         "crates/net/src/rdma",
+        "client/gpu/",
         "python/",
         "c/",
         "tests/simulation/cluster/src/stacks.rs",
@@ -192,7 +197,7 @@ fn unsafe_code_stays_where_it_may_be() {
         (code && words.iter().any(|w| bare.contains(w))).then(|| bare.to_owned())
     });
     report(
-        "unsafe code is only in memory, net's rdma, python, c and stand-ins of the tests",
+        "unsafe code is only in memory, net's rdma, gpu, python, c and stand-ins of the tests",
         &found,
     );
 }

@@ -89,7 +89,8 @@ fn identify(ordinal: u32, device: &DeviceReport) -> Finding {
         .unwrap_or_default();
     Finding::ok(CHECK, format!("GPU {ordinal} is {}", device.name))
         .detail(format!(
-            "compute capability {major}.{minor}, {} multiprocessors, driver for CUDA {cuda}.{cuda_minor}, Linux {linux}, mneme {}",
+            "compute capability {major}.{minor}, {} multiprocessors, driver for CUDA \
+             {cuda}.{cuda_minor}, Linux {linux}, mneme {}",
             device.multiprocessors,
             env!("CARGO_PKG_VERSION")
         ))

@@ -1,15 +1,15 @@
-//! The host's side of the protocol with the kernel. The host cannot see a replay, so all state is in
-//! these words of pinned memory. The GPU only loads and stores them.
+//! The host's side of the protocol with the kernel. The host cannot see a replay, so all state is
+//! in these words of pinned memory. The GPU only loads and stores them.
 //!
-//! **Versions.** A table's word has the address of the version that the GPU may read, or else an odd
-//! number that counts the table's switches. The client writes that before it uses a new version, and
-//! a version is offered only in place of its own count, so no withdrawn one returns. A lookup stores
-//! `started`, fences and reads the word once. The host withdraws the address, fences and reads
-//! `started`. So once that lookup is over, none has the version (I-6).
+//! **Versions.** A table's word has the address of the version that the GPU may read, or else an
+//! odd number that counts the table's switches. The client writes that before it uses a new
+//! version, and a version is offered only in place of its own count, so no withdrawn one returns. A
+//! lookup stores `started`, fences and reads the word once. The host withdraws the address, fences
+//! and reads `started`. So once that lookup is over, none has the version (I-6).
 //!
-//! **Requests.** A lookup writes its keys, and then its number to `asked`. The host answers with that
-//! number, so a late answer reaches no later lookup. One thread answers, so an answer's rows are
-//! written after those of all earlier ones.
+//! **Requests.** A lookup writes its keys, and then its number to `asked`. The host answers with
+//! that number, so a late answer reaches no later lookup. One thread answers, so an answer's rows
+//! are written after those of all earlier ones.
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -57,7 +57,8 @@ impl Kernel {
         self.0.mailbox.tables[0].load(Relaxed)
     }
 
-    /// The store of `finished` has no fence, but follows the arrival of all values that were loaded.
+    /// The store of `finished` has no fence, but follows the arrival of all values that were
+    /// loaded.
     fn look_up_directly(&self, number: u64) {
         if self.enter(number) == VERSION {
             // SAFETY: loom checks that nothing writes meanwhile.

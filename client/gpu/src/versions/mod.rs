@@ -136,7 +136,7 @@ impl Follower {
         if is_elsewhere || last.is_some() {
             tracing::debug!(table = %name, %why, "the GPU cannot read the table itself");
         } else {
-            tracing::warn!(table = %name, %why, "the GPU cannot read the table itself, so a thread pulls its rows");
+            tracing::warn!(table = %name, %why, "the GPU cannot read the table, so a thread pulls");
         }
         let [first, longest] = RETRY_PAUSES;
         progress.failure = Some(Failure {

@@ -30,7 +30,8 @@ impl Drop for Registered {
 }
 
 impl Registered {
-    /// Registers a view in pieces, and tries it. Returns `None` as soon as it is not wanted any more.
+    /// Registers a view in pieces, and tries it. Returns `None` as soon as it is not wanted any
+    /// more.
     pub(crate) fn new(
         device: &'static Device,
         view: View,

@@ -257,6 +257,11 @@ impl SharedRegions {
             let why = format!("one request may name at most {LOCAL_FILES_MAX} shards");
             return Err(refused(why));
         }
+        // A holder that yields names no shards to ask only for this.
+        if shards.is_empty() && !table.knows_generation(generation) {
+            let (asked, current) = (generation, table.generation);
+            return Err(Refusal::GenerationGone { asked, current });
+        }
         let mut held = SealedSet::new();
         let mut attached = Vec::new();
         let mut files = Vec::new();
