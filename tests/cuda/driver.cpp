@@ -16,14 +16,14 @@
 //     bad-ptx              No module loads.
 //     no-read-only         Memory cannot be registered as read-only.
 //     slow-registration    A registration takes 50 ms, during which all other calls wait.
-//     small-registrations  No more than 1 MiB of read-only memory can be registered.
+//     small-registrations  No more than 2 MiB of read-only memory can be registered.
 //     other-addresses      The device pointers of host memory differ from its addresses.
 //     page-tables          The GPU uses the host's page tables: a punched hole gives zeros.
 //                          Without this word, read-only pages outlive the hole.
-//     wrong-bytes          Reads of read-only registrations give wrong bytes.
+//     wrong-bytes          Beyond its first page, a read-only registration gives wrong bits.
 //     blind                A running kernel does not see the host's stores.
 //     free-waits           cuMemFree and cuMemHostUnregister wait for all streams of the device.
-//     odd-timer            The GPU's timer starts at 0, is 0.1 % slow, and ticks every 131 us.
+//     odd-timer            The GPU's timer starts at 0, is 0.02 % slow, and ticks every 131 us.
 //
 // Tests may also call these functions, which need no context unless they take a stream:
 //

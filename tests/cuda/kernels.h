@@ -77,7 +77,7 @@ static Word host_load(const Word *address) {
         Word pinned = *(Word *)(registration.pinned.get() + offset);
         if (pinned && is_hole(registration.host + offset)) value = pinned;
     }
-    if (registration.is_read_only) return has(WRONG_BYTES) ? value ^ 0x0101010101010101 : value;
+    if (registration.is_read_only) return value ^ (has(WRONG_BYTES) && offset >= PAGE);
     return has(BLIND) ? processor->seen.try_emplace(address, value).first->second : value;
 }
 
@@ -93,7 +93,7 @@ static const uint64_t loaded_ns = monotonic_ns();
 
 static Word timer_ns() {
     Word elapsed = monotonic_ns() - loaded_ns;
-    if (has(ODD_TIMER)) return (elapsed - elapsed / 1000) >> 17 << 17;
+    if (has(ODD_TIMER)) return (elapsed - elapsed / 5000) >> 17 << 17;
     return elapsed + 1'700'000'000'000'000'000;
 }
 

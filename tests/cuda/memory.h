@@ -94,7 +94,7 @@ EXPORT int cuMemHostRegister_v2(char *host, size_t bytes, unsigned flags) {
         return misuse(INVALID_VALUE, __func__, "a read-only mapping needs the read-only flag");
     if (registration_over(host, bytes))
         return misuse(HOST_MEMORY_ALREADY_REGISTERED, __func__, "the range overlaps another");
-    if (has(SMALL_REGISTRATIONS) && is_read_only && registered_bytes(true) + bytes > 1 << 20)
+    if (has(SMALL_REGISTRATIONS) && is_read_only && registered_bytes(true) + bytes > 2 << 20)
         return OUT_OF_MEMORY;
     auto registration = std::make_shared<Registration>(host, bytes, uintptr_t(host), is_read_only);
     if (has(OTHER_ADDRESSES)) {

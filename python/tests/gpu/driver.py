@@ -6,6 +6,7 @@ import contextlib
 import copy
 import ctypes
 import functools
+import threading
 from ctypes import byref, c_size_t, c_void_p
 
 import numpy as np
@@ -13,6 +14,7 @@ import pytest
 
 LIBC = ctypes.CDLL(None)
 NON_BLOCKING, GLOBAL_CAPTURE = 1, 0
+HOLD_S = 20
 
 
 class CudaError(Exception):
@@ -82,17 +84,14 @@ class Array:
         return part
 
     @property
-    def dtype(self):
-        return self._part.dtype
-
-    @property
     def address(self):
         return c_void_p(self._base.value + self._part.ctypes.data - self._whole.ctypes.data)
 
     @property
     def __cuda_array_interface__(self):
-        own = {"version": 3, "data": (self.address.value, False)}
-        return self._part.__array_interface__ | own | {"descr": None}
+        # The interface has no name for fp8.
+        part = self._part.view(np.uint8) if "float8" in self._part.dtype.name else self._part
+        return part.__array_interface__ | {"data": (self.address.value, False)}
 
     def write(self, values):
         self._part[...] = values
@@ -110,8 +109,12 @@ class Stream:
     def __init__(self):
         self.handle = new("cuStreamCreate", NON_BLOCKING)
         self.cuda_stream = self.handle.value
+        self._graphs = []
 
     def close(self):
+        """Also destroys the graphs that it has captured, since those keep their lookups."""
+        for graph in self._graphs:
+            graph.destroy()
         call("cuStreamDestroy_v2", self.handle)
 
     def wait(self):
@@ -130,19 +133,23 @@ class Stream:
 
     @contextlib.contextmanager
     def held(self):
-        """What the stream gets in this block begins after it. A wait for that would never end."""
+        """What the stream gets in this block begins after it. A wait for that fails the block."""
         semaphore = (ctypes.c_long * 8)()
         _semaphores.append(semaphore)
         LIBC.sem_init(semaphore, 0, 0)
         call("cuLaunchHostFunc", self.handle, LIBC.sem_wait, semaphore)
+        timer = threading.Timer(HOLD_S, LIBC.sem_post, [semaphore])
+        timer.start()
         try:
             yield
+            assert not timer.finished.is_set(), "the host has waited for the stream"
         finally:
+            timer.cancel()
             LIBC.sem_post(semaphore)
 
     @contextlib.contextmanager
     def capture(self):
-        """Gives a graph, which can be replayed after the block, and lives until `destroy`."""
+        """Gives a graph, which can be replayed after the block."""
         graph, captured = Graph(self), c_void_p()
         call("cuStreamBeginCapture_v2", self.handle, GLOBAL_CAPTURE)
         try:
@@ -151,6 +158,7 @@ class Stream:
             call("cuStreamEndCapture", self.handle, byref(captured))
         graph.handle = new("cuGraphInstantiateWithFlags", captured, ctypes.c_ulonglong(0))
         call("cuGraphDestroy", captured)
+        self._graphs.append(graph)
 
 
 #: A stream may read one after its block has ended.
@@ -169,4 +177,6 @@ class Graph:
         self.stream.wait()
 
     def destroy(self):
-        call("cuGraphExecDestroy", self.handle)
+        if self.handle:
+            call("cuGraphExecDestroy", self.handle)
+        self.handle = None
