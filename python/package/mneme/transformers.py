@@ -58,7 +58,8 @@ def from_pretrained(
 
     The checkpoint's n-gram rows are never read, and may be absent. A mutable table is trained by
     `mneme.torch.Optimizer` unless `freeze` is true. `deadline` is that of a lookup outside
-    training, in seconds.
+    training, in seconds. On a CUDA device a failed lookup gives NaN, and the model's next call
+    raises its error. `generate` raises before it has chosen a token from such rows.
 
     Raises `InvalidError` if the table has other hash parameters or another width than the model,
     and `TableStateError` if it has no rows yet.

@@ -116,11 +116,13 @@ def current_stream(device=None, stream_id=None):
 
 # A build without CUDA lacks the bindings behind these.
 torch._C._cuda_getDevice = lambda: choose(-1)
-torch._C._cuda_setDevice = torch.cuda._exchange_device = torch.cuda._maybe_exchange_device = choose
+torch._C._cuda_setDevice = torch.cuda._exchange_device = choose
+torch.cuda._maybe_exchange_device = lambda index: choose(index)  # dynamo tells the two apart
 torch._C._scatter = lambda tensor, to, *_: list(map(torch.Tensor.to, tensor.chunk(len(to)), to))
 torch._C._gather = lambda tensors, dim, to: torch.cat([own.to(to) for own in tensors], dim)
 torch._C._broadcast_coalesced = lambda tensors, to, _: [[t.to(own) for t in tensors] for own in to]
 torch.cuda._lazy_init = distributed.Logger.set_runtime_stats_and_log = ignore
+torch.cuda.get_rng_state = torch.cuda.set_rng_state = ignore
 torch.cuda.is_available = lambda: True
 torch.cuda.device_count = lambda: 2
 torch.cuda.Stream, torch.cuda.Event, torch.cuda.CUDAGraph = Stream, Event, CUDAGraph

@@ -14,11 +14,16 @@ import torch
 from mneme import arrays, engram, qwen4
 from mneme.arrays import Array
 from mneme.table import Table
-from mneme.torch.modules import Embedding, is_traced
+from mneme.torch import engram_gpu
+from mneme.torch.modules import Embedding, eager, is_traced
 from mneme.torch.tensors import as_tensor
 
 #: A scale of one byte is a power of two, and this is its exponent's bias (E8M0).
 _SCALE_BIAS = 127
+
+#: What the kernel of `mneme.gpu` writes, and the layers that one of its lookups can have.
+_KERNEL_DTYPES = (torch.float32, torch.float16, torch.bfloat16)
+_KERNEL_LAYERS_MAX = 64
 
 
 @dataclass
@@ -46,10 +51,17 @@ class Engram(torch.nn.Module):
     16 weights of dtype u8 for each such scale are MXFP4.
     The result has `dtype`. With `eos`, n-grams do not reach back to or over that token. A table
     of Qwen4-Exp needs that only if release 0.3.0 has created it.
+
+    Tokens on a CUDA device are looked up on its current stream, unless their rows are trained. The
+    host does not wait, and a CUDA graph can capture the call. If such a lookup fails, its rows are
+    NaN, and `check` or the next call raises the error.
     """
 
     #: Whether `Optimizer` has yet to say that the rows are not trained.
     _warns = True
+
+    #: Whether the calls that follow a prefetch are known to have its tokens.
+    _is_trusted = False
 
     def __init__(
         self,
@@ -65,7 +77,8 @@ class Engram(torch.nn.Module):
     ) -> None:
         super().__init__()
         self._engram = engram.Engram(table, vocabulary, compressed)
-        self._step: _Step | None = None
+        self._lookups = engram_gpu.Lookups(self._engram)
+        self._step: _Step | engram_gpu.Step | None = None
         planes = arrays.pulled_planes(table.describe())
         self._widths = {plane["name"]: plane["width"] for plane in planes}
         self._is_fp4 = qwen4.is_nvfp4(planes) or _is_mxfp4(planes)
@@ -115,18 +128,34 @@ class Engram(torch.nn.Module):
             warnings.warn(f"table '{table.name}' is not trained, because {why}", stacklevel=3)
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**self.__dict__, "_step": None}
+        return {**self.__dict__, "_step": None, "_lookups": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__({**state, "_lookups": engram_gpu.Lookups(state["_engram"])})
 
     def extra_repr(self) -> str:
         """The table and its layers."""
         return f"'{self._engram.table.name}', layers={self.layers}"
 
+    @eager
+    def check(self) -> None:
+        """Raises the error of a lookup that has failed on a GPU, once. It waits for nothing.
+
+        Call it when a step's results have reached the host, and before they leave the program.
+        """
+        self._lookups.check()
+
+    @eager
     def prefetch(self, tokens: torch.Tensor, last: int | None = None) -> None:
         """Begins to fetch the rows of a step's layers, and returns at once.
 
         Each layer's next call with the same tokens and `last` takes its rows from here. Any other
         call fetches its own. A second prefetch replaces the first.
         """
+        self._lookups.check()
+        self._forget_step()
+        if self._suits_kernel(tokens, last) and self._begin_on_gpu(tokens, last):
+            return
         ids = _host(tokens).copy()
         if self._is_trained():
             self.rows._puller.forget()
@@ -146,8 +175,15 @@ class Engram(torch.nn.Module):
         if is_traced(tokens):
             name = self._engram.table.name
             raise RuntimeError(f"the Engram table '{name}' cannot be traced: look it up eagerly")
-        layer, ids = self.layer if layer is None else layer, _host(tokens)
-        device = tokens.device if torch.is_tensor(tokens) else "cpu"
+        return self._rows(tokens, self.layer if layer is None else layer, last)
+
+    @eager
+    def _rows(self, tokens: torch.Tensor, layer: int | None, last: int | None) -> torch.Tensor:
+        self._lookups.check()
+        rows = self._read_on_gpu(tokens, layer, last) if self._suits_kernel(tokens, last) else None
+        if rows is not None:
+            return rows
+        ids, device = _host(tokens), tokens.device if torch.is_tensor(tokens) else "cpu"
         if self._is_trained():
             by_layer = [self.rows(own) for own in self._row_ids(ids, layer, last)]
             values = torch.stack(by_layer).to(device, self.dtype)
@@ -156,6 +192,64 @@ class Engram(torch.nn.Module):
         length = ids.shape[-1] if last is None else min(last, ids.shape[-1])
         layers = [len(self.layers)] if len(self._chosen(layer)) > 1 else []
         return values.reshape(*layers, *ids.shape[:-1], length, *values.shape[-2:])
+
+    def _suits_kernel(self, tokens: Any, last: Any) -> bool:
+        """Whether the GPU may look the rows up. The host's code also raises for bad arguments."""
+        if not (torch.is_tensor(tokens) and tokens.is_cuda):
+            return False
+        is_integer = not (tokens.is_floating_point() or tokens.is_complex())
+        are_ids = is_integer and tokens.dtype is not torch.bool and tokens.dim() in (1, 2)
+        is_count = last is None or (isinstance(last, (int, np.integer)) and last >= 0)
+        fits = self.dtype in _KERNEL_DTYPES and len(self.layers) <= _KERNEL_LAYERS_MAX
+        return bool(are_ids and is_count and fits) and not self._is_trained()
+
+    def _request(
+        self, tokens: torch.Tensor, layer: int | None, last: int | None
+    ) -> engram_gpu.Request:
+        self._position(layer)
+        self._wait_for_step()
+        layers = self._chosen(layer)
+        served = self.layers if self.layer is None else layers
+        settings = engram_gpu.Settings(tokens.device, tuple(served), self.eos, self.deadline)
+        length = tokens.shape[-1] if last is None else min(int(last), tokens.shape[-1])
+        width = max(self._widths.values()) * (2 if self._is_fp4 else 1)
+        shape = (*tokens.shape[:-1], length, self._engram._heads, width)
+        return engram_gpu.Request(tokens, layers, shape, self.dtype, settings)
+
+    def _begin_on_gpu(self, tokens: torch.Tensor, last: int | None) -> bool:
+        request = self._request(tokens, self.layer, last)
+        if 0 in request.shape:
+            return True
+        self._step = step = self._lookups.begin(request, is_trusted=self._is_trusted)
+        return step is not None
+
+    def _read_on_gpu(
+        self, tokens: torch.Tensor, layer: int | None, last: int | None
+    ) -> torch.Tensor | None:
+        """The rows, or `None` if the host has to read them."""
+        request, step = self._request(tokens, layer, last), self._step
+        if 0 in request.shape:
+            return request.empty(*[len(request.layers)] * (len(request.layers) > 1))
+        if isinstance(step, _Step):
+            # Tokens of the host were prefetched, and only the host can compare these with them.
+            is_alike = self._may_take(step, layer, last) and step.tokens.shape == tokens.shape
+            if is_alike and not torch.cuda.is_current_stream_capturing():
+                if np.array_equal(step.tokens, _host(tokens)):
+                    return None
+                self._step = None  # so that no further call waits
+            step = None
+        rows = self._lookups.rows(request, step, is_trusted=self._is_trusted)
+        if step is not None and not step.left and self._step is step:
+            self._step = None
+        return rows
+
+    def _forget_step(self) -> None:
+        step, self._step = self._step, None
+        if isinstance(step, engram_gpu.Step):
+            self._lookups.abandon(step)
+
+    def _may_take(self, step: _Step, layer: int | None, last: int | None) -> bool:
+        return step.last == last and step.left.issuperset(self._chosen(layer))
 
     def _row_ids(self, ids: Array, layer: int | None, last: int | None) -> list[Array]:
         texts, wanted = self._texts(ids, last)
@@ -178,15 +272,15 @@ class Engram(torch.nn.Module):
         return 0 if layer is None else self.layers.index(layer)
 
     def _prefetched(self, ids: Array, layer: int | None, last: int | None) -> Array | None:
-        step, chosen = self._step, set(self._chosen(layer))
-        if step is None or step.last != last or not chosen <= step.left:
+        step = self._step
+        if not isinstance(step, _Step) or not self._may_take(step, layer, last):
             return None
         if not np.array_equal(step.tokens, ids):
             return None
         self._step = None  # also if the wait fails
         if isinstance(step.rows, engram.Ticket):
             step.rows = step.rows.wait(timeout=self.deadline)
-        step.left -= chosen
+        step.left.difference_update(self._chosen(layer))
         self._step = step if step.left else None
         has_axis = len(self._chosen(self.layer)) > 1 and layer is not None
         return step.rows[self._position(layer)] if has_axis else step.rows

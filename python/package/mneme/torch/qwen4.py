@@ -13,7 +13,7 @@ import re
 import threading
 import warnings
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import safetensors
@@ -21,9 +21,9 @@ import torch
 from torch.nn.modules.module import register_module_module_registration_hook
 
 from mneme import qwen4
-from mneme.errors import InvalidError
+from mneme.errors import InvalidError, MnemeError
 from mneme.table import Table, checked_table
-from mneme.torch.engram import Engram, _Step
+from mneme.torch.engram import Engram
 from mneme.torch.modules import eager
 
 #: The text models that hash as Qwen4-Exp does, and their modules that hash.
@@ -56,13 +56,15 @@ def numbers_of(config: Any) -> dict[str, Any]:
 class _ModelEngram(Engram):
     """Keeps a prefetched step for each thread, since several may run one model at once."""
 
+    _is_trusted = True
+
     @property
-    def _step(self) -> _Step | None:
+    def _step(self) -> Any:
         owner, step = getattr(_thread, "step", (None, None))
         return step if owner is not None and owner() is self else None
 
     @_step.setter
-    def _step(self, step: _Step | None) -> None:
+    def _step(self, step: Any) -> None:
         _thread.step = weakref.ref(self), step
 
 
@@ -84,12 +86,32 @@ class NGramRows(torch.nn.Module):
     @eager
     def prefetch(self, _: torch.nn.Module, __: Any, options: Mapping[str, Any]) -> None:
         """A hook before the model's first layer, which fetches the rows of all layers at once."""
+        self.engram._forget_step()
+        if getattr(_thread, "is_generating", False):
+            _thread.failures = self.engram._lookups.failures()
         # Activation checkpointing would run the hook again, and leave rows for the next step.
         if not self.training:
             tokens = options["ple_input_ids"]
             context = self._context(options.get("cache", options.get("past_key_values")))
             history = self._history(context, tokens)
             self.engram.prefetch(*self._texts(history, tokens.shape[1], options.get("seq_idx")))
+
+    @eager
+    def end_step(self, _: torch.nn.Module, __: Any, output: Any) -> None:
+        """A hook after the model's last layer, or after an error.
+
+        In `generate` it waits for the GPU, so that no token is chosen from failed rows.
+        """
+        self.engram._forget_step()
+        if output is None or not getattr(_thread, "is_generating", False):
+            return
+        if (states := output[0]).is_cuda:
+            if torch.cuda.is_current_stream_capturing():
+                return
+            torch.cuda.current_stream(states.device).synchronize()
+        self.engram.check()
+        if self.engram._lookups.failures() != _thread.failures and states.isnan().any():
+            raise MnemeError("a lookup of n-gram rows has failed: another thread has got its error")
 
     @eager
     def forward(self, input_ids: torch.Tensor, cache: Any = None, **options: Any) -> torch.Tensor:
@@ -209,9 +231,21 @@ class Attachment:
                 stacklevel=3,
             )
         self._engram.to(rows._like.device).train(model.training)
-        first_layer = next(own for own in model.modules() if hasattr(own, "ple"))
+        name, first_layer = next(own for own in model.named_modules() if hasattr(own[1], "ple"))
         first_layer.register_forward_pre_hook(rows.prefetch, with_kwargs=True)
+        text = model.get_submodule(".".join(name.split(".")[:-2]))  # it has the list of layers
+        text.register_forward_hook(rows.end_step, always_call=True)
         model.save_pretrained = functools.partial(_save_pretrained, model)
+        if hasattr(model, "generate"):
+            model.generate = functools.partial(_generate, model.generate)
+
+
+def _generate(generate: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    was_generating, _thread.is_generating = getattr(_thread, "is_generating", False), True
+    try:
+        return generate(*arguments, **options)
+    finally:
+        _thread.is_generating = was_generating
 
 
 def _save_pretrained(model: Any, save_directory: Any, *more: Any, **options: Any) -> None:
