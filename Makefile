@@ -19,7 +19,7 @@ WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-hosts test-workspace test-long test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench bench-counts lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-commands soak-planted soak-s3
+.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-hosts test-workspace test-long test-python test-torch test-redis test-engines test-serving test-trainers test-gpu test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench bench-counts lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-commands soak-planted soak-s3
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-14s %s\n' "$$name" "$$what"; done
@@ -115,6 +115,11 @@ test-serving: debug ## Test a real vLLM server with LMCache and mneme (installs 
 test-trainers: debug ## Test mneme.torch with Lightning, accelerate, transformers, TorchRec and other trainers (installs them into the user's cache; not in CI).
 	scripts/test_trainers $(TARGET)
 
+# Hosts with a GPU often lack cargo and a network, so they get a ready wheel: by default the newest.
+WHEEL ?= $(or $(shell ls -t $(TARGET)/wheels/*.whl 2>/dev/null | head -1),$(TARGET)/wheels/*.whl)
+test-gpu: ## Test lookups on a real GPU, with a ready wheel and the host's python3 (not in CI). WHEEL=path.
+	scripts/test_gpu "$(WHEEL)"
+
 test-bulk: debug ## Test mneme.spark and mneme.ray with those engines and 10 million rows (installs them into the user's cache; not in CI).
 	PYTHONPATH=$$(scripts/python_site $(TARGET)) scripts/bulk_python -m pytest -c python/pyproject.toml -W ignore python/tests/bulk
 
@@ -164,18 +169,23 @@ test-miri:
 
 # The list comes first, so that a wrong name is refused before the build.
 BENCH = benches/run.py --built $(BUILT) $(if $(ONLY),--only "$(ONLY)") $(if $(filter-out 0,$(QUICK)),--quick) $(if $(BEFORE),--before $(BEFORE))
-bench: ## Run all benchmarks into target/bench/RESULTS.md (installs their peers). ONLY=a,b QUICK=1 BEFORE=binary PROFILE=release.
+bench: ## Run all benchmarks into target/bench/RESULTS.md (installs their peers). ONLY=a,b QUICK=1 BEFORE=binary PROFILE=release; ONLY=gpu takes WHEEL=path.
+ifeq ($(ONLY),gpu)
+	$(BENCH) --wheel "$(WHEEL)"
+else
 	@$(BENCH) --list
 	$(CARGO) build --profile $(PROFILE) $(ALL) --lib --bins
 	$(BENCH)
+endif
 
 # The script builds what its cases need, after it has checked their names.
 COUNTS = benches/counts.py --build-with "$(CARGO)" $(if $(ONLY),--only "$(ONLY)") $(if $(FUNCTIONS),--functions $(FUNCTIONS))
 bench-counts: ## Fail if a call takes more instructions, system calls or allocations than in benches/counts.json (installs valgrind). ONLY=a,b FUNCTIONS=20 BEFORE=binary SAVE=1.
 	@$(COUNTS) $(if $(BEFORE),--before $(BEFORE)) $(if $(filter-out 0,$(SAVE)),--save)
 
-lint: ## Format, clippy, rustdoc, the house rules, ruff and mypy, all without warnings.
+lint: ## Format, clippy, rustdoc, the house rules, ruff and mypy, all without warnings; the GPU's PTX is current (installs NVRTC).
 	scripts/lint_python $(TARGET)
+	scripts/write_ptx --check
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy $(ALL) --all-targets -- -D warnings
 	$(CARGO) clippy $(ALL) --test vm -- -D warnings
@@ -207,6 +217,7 @@ soak: vm debug test-address soak-upgrade soak-faults soak-commands soak-planted 
 	for round in {1..20}; do MNEME_SOAK=1 $(MAKE) test-workspace test-long || exit 1; done
 	MNEME_FRAMES=2000 scripts/test_python $(TARGET) python/tests/core/test_columns.py
 	MNEME_SOAK=1 scripts/test_python $(TARGET) python/tests/core/test_{caches,processes,retention}.py
+	MNEME_SOAK=1 scripts/test_python $(TARGET) python/tests/gpu --ignore-glob '*/test_torch*'
 	scripts/test_exits $(TARGET)
 	MNEME_CACHE_SEEDS=10000 $(CARGO) test --locked -p mneme-tests --test suites caches::
 	MNEME_QUOTA_SEEDS=100 $(CARGO) test --locked -p mneme-tests --test suites grants::quotas::

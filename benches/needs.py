@@ -6,6 +6,7 @@ Each function installs what is missing and names it in this process's environmen
 
 from __future__ import annotations
 
+import ctypes
 import os
 import shutil
 import subprocess
@@ -128,6 +129,16 @@ def torch_python() -> str:
 
 def torch() -> None:
     prepend("PATH", Path(torch_python()).parent)
+
+
+def cuda_torch() -> None:
+    """A GPU, and torch for it in the host's own Python. Nothing is installed."""
+    try:
+        ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        raise Unavailable("no GPU: this host has no CUDA driver") from None
+    check = "import sys, torch, triton; sys.exit(not torch.cuda.is_available() and 'it finds none')"
+    _probe("torch and Triton for the GPU in python3", "python3", "-c", check)
 
 
 def _beside_torch(name: str, tests: str) -> None:

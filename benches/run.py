@@ -18,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import zipfile
 from pathlib import Path
 from typing import TextIO
 
@@ -103,6 +104,8 @@ engram: 16GiB torch
     benches/engram_model.py {--rounds 60|--table-mib 16 --rounds 2}
 engines: 16GiB namespace engines
     scripts/at_mtu 1500 benches/engines.py {|--table-mib 16 --rounds 1}
+gpu: cuda_torch 100GiB
+    benches/gpu.py {--mib 32768|--mib 512 --rounds 2}
 torch: namespace fbgemm
     scripts/at_mtu 1500 benches/torch_step.py --only steps --steps {5|1} --rounds {3|1}
     scripts/at_mtu 1500 benches/torch_step.py --only steps --ids 10 --steps {3|1} --rounds {3|1}
@@ -168,12 +171,13 @@ def describe(options: argparse.Namespace) -> str:
 
     models = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     disk = said("df", "--output=fstype", tempfile.gettempdir()).split()[-1]
+    origin = "from a wheel" if options.wheel else f"with the profile `{options.built.name}`"
     return f"""# Benchmark results
 
 * **Machine:** {len(CORES)} cores of {models[0] if models else platform.machine()},
   {memory_gib("MemTotal"):.0f} GiB, files on {disk}, Linux {platform.release().split("-")[0]}.
 * **Started:** {time.strftime("%F %R")}, at a load average of {os.getloadavg()[0]:.1f}.
-* **Software:** {said("mneme", "--version")} with the profile `{options.built.name}`,
+* **Software:** {said("mneme", "--version")} {origin},
   at commit {said("git", "describe", "--always", "--dirty")}.
 * **Cores:** servers on {SERVER_CORES}, clients on {CLIENT_CORES}.
 * **Sizes:** {"quick, so the figures are rough" if options.quick else "full"}.
@@ -184,6 +188,20 @@ def use_build(built: Path, folder: Path) -> None:
     """Puts the built programs on the PATH, and lays out the Python package as a wheel does."""
     command = [ROOT / "scripts/python_site", folder, built]
     needs.prepend("PYTHONPATH", subprocess.check_output(command, text=True).strip())
+    needs.prepend("PATH", built)
+    os.environ.update(BUILT=str(built), PYTHONDONTWRITEBYTECODE="1")
+
+
+def use_wheel(wheel: Path, folder: Path) -> None:
+    """Unpacks a wheel in place of a build. It has the command, but no other program."""
+    shutil.rmtree(folder, ignore_errors=True)
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(folder)
+    built = folder / "bin"
+    built.mkdir()
+    (built / "mneme").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m mneme "$@"\n')
+    (built / "mneme").chmod(0o755)
+    needs.prepend("PYTHONPATH", folder)
     needs.prepend("PATH", built)
     os.environ.update(BUILT=str(built), PYTHONDONTWRITEBYTECODE="1")
 
@@ -231,6 +249,7 @@ def run_section(page: TextIO, needed: list[str], commands: list[str], is_quick: 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--built", type=Path, default=TARGET / "release", help="cargo's output")
+    parser.add_argument("--wheel", type=Path, help="a wheel instead, for the section gpu")
     parser.add_argument("--only", default="", help="sections, joined by commas")
     parser.add_argument("--quick", action="store_true", help="small sizes and few rounds")
     parser.add_argument("--before", type=Path, help="another build's binary, to compare with")
@@ -246,13 +265,18 @@ def main() -> None:
         for name in names:
             print(name, *known[name][1], sep="\n    ")
         return
-    if not (options.built / "mneme").is_file():
+    if options.wheel and not options.wheel.is_file():
+        sys.exit(f"run.py: no wheel at {options.wheel}: run `make wheel`, or give WHEEL=PATH")
+    if not options.wheel and not (options.built / "mneme").is_file():
         sys.exit(f"run.py: no binary in {options.built}: run `make bench`, or give --built")
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the running command ends
     out = TARGET / "bench"
     out.mkdir(parents=True, exist_ok=True)
-    use_build(options.built.resolve(), out)
+    if options.wheel:
+        use_wheel(options.wheel, out / "wheel")
+    else:
+        use_build(options.built.resolve(), out)
     environment = {**os.environ, "BEFORE": str(options.before.resolve()) if options.before else ""}
     results, summary = out / "RESULTS.md", ""
     if results.exists():  # it may have taken hours

@@ -136,7 +136,8 @@ def test_the_page_keeps_no_figure_of_an_earlier_run(tmp_path: Path) -> None:
     filled = "".join(re.findall("<!-- bench: .*?<!-- end -->", page, re.S))
     assert re.findall(r"\| (\S*\d\S*) \|\n", filled) == ["**0.25**", "2.00", "0.50"]
     assert filled.count("| lookup | bags x ids |") == 1
-    assert set(names) <= set(re.findall(r"<!-- bench: (\S+)", page))
+    # The GPU's figures come from another machine, so a whole run must not replace them.
+    assert set(names) - set(re.findall(r"<!-- bench: (\S+)", page)) == {"gpu"}
 
 
 def test_all_tables_of_a_section_are_on_one_page() -> None:
