@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import secrets
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
@@ -72,6 +73,7 @@ class Store:
     `engine_layout` is what the engine says of its blocks, and `layout` adds to it or overrides it.
     Each field of the cache's own layout must agree. Names begin with a digest of the whole, so
     engines that differ in a field which the cache leaves open never read each other's values.
+    Without a `revision` the weights are unknown, so no other adapter gets this one's names.
     """
 
     def __init__(
@@ -108,10 +110,11 @@ class Store:
         except BaseException:
             self.client.close()
             raise
-        if given.get("revision") in (None, ""):
+        if {**self.cache.layout, **given}.get("revision") in (None, ""):
+            self._prefix = secrets.token_bytes(16)
             log.warning(
-                "cache '%s': the adapter's layout has no \"revision\", so other weights under this "
-                "model's name would get its KV blocks: add one, and change it with the weights",
+                "cache '%s': the adapter's layout has no \"revision\", so no other engine and no "
+                "later run finds its KV blocks: add one, and change it with the weights",
                 cache,
             )
 

@@ -21,7 +21,7 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays, files, notices, words
+from mneme import _mneme, arrays, files, words
 from mneme.arrays import Array
 from mneme.client import Client, _nodes
 from mneme.table import Table
@@ -223,7 +223,6 @@ class Engram:
     ) -> None:
         known = None if vocabulary is None else arrays.keys(vocabulary).tolist()
         self.table = table
-        self._switches: int | None = None
         self._arguments = (table, vocabulary, compressed)
         self._lookup = _mneme.Lookup(table, known, compressed)
         #: Multipliers, primes and offsets: as `Geometry.numbers`.
@@ -258,7 +257,6 @@ class Engram:
         filled in place. Errors are those of `Table.pull`.
         """
         ids, wanted, shape = self._request(tokens, layer, last)
-        self._switches = notices.of_engram_version(self.table, self._switches)
         rows = self._lookup.pull(ids, wanted, shape, out, deadline)
         return rows if out is None else out
 
@@ -267,7 +265,6 @@ class Engram:
     ) -> Ticket:
         """Begins to fetch the rows of tokens and returns at once."""
         ids, wanted, shape = self._request(tokens, layer, last)
-        self._switches = notices.of_engram_version(self.table, self._switches)
         return Ticket(self._lookup.prefetch(ids, wanted), shape)
 
     def _request(

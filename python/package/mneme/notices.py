@@ -36,16 +36,3 @@ def of_each(warnings: Iterable[str]) -> None:
     """Logs these warnings."""
     for line in warnings:
         _log.warning("%s", line)
-
-
-def of_engram_version(table: _mneme.Table, seen: int | None) -> int:
-    """Logs that an Engram table has another version than at the call that returned `seen`."""
-    switches = table._version_switches()
-    if seen is not None and switches > seen:
-        _log.warning(
-            "Engram table '%s' has another version, and prefix caches keep what was computed from "
-            "the old one: restart the engines with a new revision, or flush them and run "
-            "`mneme cache clear`",
-            table.name,
-        )
-    return switches

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import functools
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from mneme import _mneme, arrays, words
@@ -108,14 +107,3 @@ class ModelTable:
             f"the model differs from table '{self.table.name}' in its {setting}: give it the table "
             "that was imported from it or trained with it"
         )
-
-
-def wrap(owner: type, name: str, around: Callable[..., Any]) -> None:
-    """Replaces a method of an engine's class by `around`, whose first argument is the original."""
-    original = getattr(owner, name)
-
-    @functools.wraps(original)
-    def method(*arguments: Any, **options: Any) -> Any:
-        return around(original, *arguments, **options)
-
-    setattr(owner, name, method)

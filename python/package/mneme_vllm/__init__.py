@@ -14,10 +14,11 @@ def register() -> None:
     if not os.environ.get(VARIABLE):
         return
     try:
-        from mneme_vllm import deepseek, embedding
+        from mneme_vllm import deepseek, embedding, scheduler
 
         embedding.install()
         deepseek.install()
+        scheduler.install()
     except (ImportError, AttributeError) as error:
         raise unsupported(error) from error
 

@@ -1,4 +1,4 @@
-"""Fetches the rows of all layers of a step in one pull, so that they are of one version."""
+"""Fetches the rows of all layers of a step in one pull on the host, where the GPU cannot."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
-from mneme import OutOfRangeError, Table, notices
+from mneme import OutOfRangeError, Table
 
 #: Row ids within a layer: (tokens, heads).
 Ids = npt.NDArray[np.uint64]
@@ -29,7 +29,6 @@ class Step:
         self.table = table
         self._announced: dict[Layer, Ids] = {}
         self._filled: set[Layer] = set()
-        self._switches: int | None = None
         # Kept between steps, because a new array of a prefill's size costs its page faults.
         self._rows = table.pull(np.empty(0, np.uint64))
 
@@ -56,7 +55,6 @@ class Step:
             self._rows = np.empty((keys.size, *self._rows.shape[1:]), self._rows.dtype)
         rows = self._rows[: keys.size]
         self.table.pull(keys.ravel(), rows)
-        self._switches = notices.of_engram_version(self.table, self._switches)
         rows = rows.view(np.uint8).reshape(*keys.shape, -1)
         for layer, ids in wanted.items():
             tokens, start = len(ids), 0

@@ -171,7 +171,7 @@ def test_an_adapter_logs_each_kind_of_failure_once(
     cluster: mneme.Embedded, cache: mneme.Cache, caplog: Any
 ) -> None:
     store = Store({}, cache.name, config=cluster.config)
-    cache.put(["a"], [b"value"])
+    store.put(["a"], [[np.zeros(5, np.uint8)]])
     for call, buffer, words in [
         (store.get, np.zeros(4, np.uint8), "longer than"),
         (store.get, np.zeros(6, np.uint8), "shorter than"),
@@ -288,7 +288,7 @@ def test_a_silent_node_costs_its_own_values(tmp_path: pathlib.Path, caplog: Any)
         assert 0 < cache.failures == kept.count(False)
         assert "node 'n1'" in str(cache.last_failures)
         store = Store({}, "kv", config=nodes.config, deadline=2)
-        assert store.exists([names[kept.index(False)]]) == [False] and "node 'n1'" in caplog.text
+        assert not any(store.exists(names)) and "node 'n1'" in caplog.text
         store.close()
         nodes.start("n1")
         until(lambda: all(cache.put(names, [b"value"] * 32, deadline=1)))

@@ -243,13 +243,3 @@ def test_a_busy_reader_in_place_sees_a_rollback_soon(
 def test_an_export_of_a_name_asks_for_the_table(tmp_path):
     with pytest.raises(TypeError, match=r"client\.table\('t'\)"):
         mneme.engram.export_checkpoint("t", tmp_path)
-
-
-def test_a_change_of_version_is_logged_once(cluster, rows, name, caplog) -> None:
-    cluster.publish(name, source="engram")
-    served = engram.Engram(cluster.table(name))
-    served.lookup([5])
-    cluster.publish(name, source="engram")
-    for _ in range(2):
-        served.lookup([5])
-    assert caplog.text.count("prefix caches keep") == 1

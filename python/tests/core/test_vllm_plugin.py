@@ -1,5 +1,6 @@
 """The parts of the plug-in for vLLM that need no vLLM. tests/engines has the others."""
 
+import contextlib
 import os
 import subprocess
 import sys
@@ -8,6 +9,8 @@ import mneme
 import mneme_vllm
 import numpy as np
 import pytest
+from mneme import salts
+from mneme.adapters import Store
 from mneme_vllm.step import Layer, Step
 
 
@@ -29,14 +32,29 @@ def test_with_a_table_it_needs_vllm(monkeypatch):
         mneme_vllm.register()
 
 
-def test_a_step_logs_a_change_of_version(cluster, name, caplog):
-    cluster.create_table(f"{name}-source", "dense", 3, "u8", rows=8)
-    cluster.publish(name, source=f"{name}-source")
-    step, layer = Step(cluster.table(name)), Layer(range(8), [np.zeros((1, 2, 3), np.uint8)])
-    for logged in range(2):
-        step.gather(layer, np.zeros((1, 2), np.uint64))
-        assert caplog.text.count("prefix caches keep") == logged
-        cluster.publish(name, source=f"{name}-source")
+def test_a_rank_catches_up_with_a_scheduler_that_has_heard_of_a_switch_first(cluster, name):
+    source = cluster.create_table(f"{name}-source", "dense", 3, "u8", rows=8, shards=1)
+    for _ in range(2):
+        cluster.publish(name, source=source)
+    table = cluster.table(name)
+    watch, seen = salts.Watch([table]), set()
+    with mneme.connect(cluster.config) as rank:
+        own = rank.table(name)
+        for _ in range(20):
+            table.rollback()
+            salts.catch_up(own, watch.version())
+            assert salts.Watch([own]).version() == watch.version()
+            seen.add(watch.version().salt)
+    assert len(seen) == 20
+
+
+@pytest.mark.parametrize("engine", [{}, {"model": "./model"}])
+def test_models_without_a_revision_share_no_blocks(cluster, name, engine):
+    cluster.create_cache(name, "4MiB")
+    for _ in range(2):
+        with contextlib.closing(Store(engine, name, config=cluster.config)) as store:
+            assert store.exists(["a"]) == [False]
+            assert store.put(["a"], [[np.zeros(9, np.uint8)]]) == store.exists(["a"]) == [True]
 
 
 def test_the_layers_of_a_step_get_the_rows_of_one_moment(cluster, name):

@@ -56,10 +56,9 @@ class Rank(sglang_rank.Rank):
         steps = [self._step(torch.from_numpy(texts), *own) for own in zip([0, *ends], ends)]
         return torch.cat(steps, 2).float().numpy()
 
-    @torch.inference_mode()
-    def _step(self, texts: torch.Tensor, start: int, end: int) -> torch.Tensor:
-        requests, tokens = torch.arange(len(texts)), texts[:, start:end].flatten()
-        batch = SimpleNamespace(
+    def batch(self, texts: torch.Tensor, start: int, end: int) -> Any:
+        requests = torch.arange(len(texts))
+        return SimpleNamespace(
             forward_mode=ForwardMode.DECODE if start else ForwardMode.EXTEND,
             positions=torch.arange(start, end).repeat(len(texts)),
             req_pool_indices=requests,
@@ -70,6 +69,10 @@ class Rank(sglang_rank.Rank):
             engram_staged_rows=None,
             out_cache_loc=None,
         )
+
+    @torch.inference_mode()
+    def _step(self, texts: torch.Tensor, start: int, end: int) -> torch.Tensor:
+        tokens, batch = texts[:, start:end].flatten(), self.batch(texts, start, end)
         hashes, rows = self.hasher(tokens, batch), []
         for layer in self.layers.values():
             with mock.patch.object(layer, "project", wraps=layer.project) as project:

@@ -13,9 +13,10 @@ import numpy as np
 import torch
 import without_gpu
 
-without_gpu.stub("torchvision", "sgl_kernel", "jsonschema", "referencing")
-# It registers image processors, which need torchvision.
-sys.modules["sglang.srt.configs.utils"] = mock.Mock()
+without_gpu.stub("torchvision", "sgl_kernel", "jsonschema", "referencing", "setproctitle")
+# They register image processors, which need torchvision.
+for _module in ("configs.utils", "managers.multimodal_processor"):
+    sys.modules[f"sglang.srt.{_module}"] = mock.Mock()
 
 from sglang.srt import distributed, runtime_context  # noqa: E402
 from sglang.srt.model_executor.runner_backend_utils import breakable_cuda_graph  # noqa: E402
@@ -42,7 +43,9 @@ class Rank:
         load_plugins()
         qwen4_exp.get_req_to_token_pool = lambda: mock.Mock(ple_window_cache=None)
         runtime_context.get_context().override_server_args(device="cpu", tp_size=size).install()
-        self.place = runtime_context.get_parallel().override(tp_rank=rank)
+        self.place = runtime_context.get_parallel().override(
+            tp_rank=rank, attn_tp_rank=rank, attn_cp_rank=0, pp_rank=0
+        )
         self.place.__enter__()
         distributed.init_distributed_environment(size, rank, meeting, rank, "gloo")
         distributed.initialize_model_parallel()

@@ -46,9 +46,7 @@ def test_the_documented_commands_of_sglang_parse(monkeypatch: pytest.MonkeyPatch
         if parsed.enable_hi_engram:
             options = json.loads(parsed.hi_engram_config)
             assert options["backend"] == "mneme"
-            if engram._NO_GRAPHS not in words:
-                assert engram._BREAKABLE in " ".join(words)
-                assert parsed.ple_offload_embedding is False
+            assert not parsed.disable_decode_cuda_graph
             assert not parsed.disable_prefill_cuda_graph
             if options.get("load_rows", True):
                 assert parsed.watchdog_timeout >= engram._LOAD_SECONDS

@@ -26,7 +26,7 @@ WORDS = ["<s>", "</s>", "<pad>", "<image>", *(f"{w}{n}" for n in range(200) for 
 VOCAB = 204
 
 
-def write(folder: pathlib.Path, kind: str) -> pathlib.Path:
+def write(folder: pathlib.Path, kind: str, draw: int = 0) -> pathlib.Path:
     """Writes the Engram tensors of a checkpoint, with random rows, and its tokenizer."""
     words = tokenizers.models.WordLevel({word: at for at, word in enumerate(WORDS)}, "<pad>")
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizers.Tokenizer(words))
@@ -49,14 +49,14 @@ def write(folder: pathlib.Path, kind: str) -> pathlib.Path:
         "quantization_config": {"engram_embed_quant": kind},
     }
     (folder / "config.json").write_text(json.dumps(config))
-    random, tensors = torch.Generator().manual_seed(0), {}
+    random, tensors = torch.Generator().manual_seed(draw), {}
     for layer in layers:
-        draw = functools.partial(torch.randint, dtype=torch.uint8, generator=random)
-        name, codes = f"layers.{layer['layer']}.engram.embed", draw(256, (layer["rows"], DIM))
+        drawn = functools.partial(torch.randint, dtype=torch.uint8, generator=random)
+        name, codes = f"layers.{layer['layer']}.engram.embed", drawn(256, (layer["rows"], DIM))
         codes[codes & 0x7F == 0x7F] = 0  # no NaN
         is_fp8 = kind == "fp8"
         codes = codes.view(torch.float8_e4m3fn) if is_fp8 else codes[:, ::2].contiguous()
-        scales = draw(100, 150, (layer["rows"], DIM // 32)).view(torch.float8_e8m0fnu)
+        scales = drawn(100, 150, (layer["rows"], DIM // 32)).view(torch.float8_e8m0fnu)
         tensors |= {f"{name}.weight": codes, f"{name}.scale": scales}
     safetensors.torch.save_file(tensors, folder / "model.safetensors")
     return folder

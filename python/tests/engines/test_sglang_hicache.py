@@ -36,7 +36,7 @@ class Pool:
 
 def create(name: str, pool: Pool, rank: int = 0, is_mla: bool = False, model: str = "m") -> Any:
     extra = {"backend_name": "mneme", "module_path": "mneme.sglang", "class_name": "HiCache"}
-    extra.update(interface_v1=1, cache=name)
+    extra.update(interface_v1=1, cache=name, layout={"revision": "1"})
     config = HiCacheStorageConfig(
         rank, 2, 0, 1, 0, 1, is_mla, False, True, model, extra_config=extra
     )

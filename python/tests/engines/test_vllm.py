@@ -32,6 +32,7 @@ def create(name: str, chunks: Any, model: str = "m", dtype: str = "bfloat16", **
         parallel=configs.OffloadingParallelConfig(0, 1, 1, 1, 1, 1, 1, 0, 1, None, False),
     )
     tier = {"type": "Tier", "module_path": "mneme.vllm", "cache": name, **more}
+    tier["layout"] = {"revision": "1"}
     spec = types.SimpleNamespace(config=config)
     parent = ParentContext(threading.Lock(), memoryview(chunks))
     return SecondaryTierFactory.create_secondary_tier(tier, parent, spec)

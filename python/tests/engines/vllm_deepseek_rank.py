@@ -25,7 +25,9 @@ PARAMETERS = {"weight": "weight", "scale": "weight_scale_inv"}
 
 
 class Rank(vllm_rank.Rank):
-    def load(self, folder: pathlib.Path, table: str = "", **changes: Any) -> int:
+    def load(
+        self, folder: pathlib.Path, table: str = "", device: str = "cpu", **changes: Any
+    ) -> int:
         """Returns the bytes that were allocated for rows."""
         os.environ["MNEME_ENGRAM_TABLE"] = table
         config = checkpoints.config_of(folder, **changes)
@@ -37,9 +39,10 @@ class Rank(vllm_rank.Rank):
         with (
             set_current_vllm_config(self.config),
             mock.patch("torch.accelerator.current_device_index"),
-            mock.patch("torch.cuda.get_device_properties") as device,
+            mock.patch("torch.cuda.get_device_properties") as properties,
+            torch.device(device),
         ):
-            device().multi_processor_count = 1
+            properties().multi_processor_count = 1
             self.layers = {
                 layer: engram.Engram(config, None, layout, index, False, f"layers.{layer}.engram")
                 for index, layer in enumerate(layout.layer_ids)
@@ -66,30 +69,30 @@ class Rank(vllm_rank.Rank):
         steps = [self._step(torch.from_numpy(texts), *own) for own in zip([0, *ends], ends)]
         return torch.cat(steps, 2).float().numpy()
 
-    @torch.inference_mode()
-    def _step(self, texts: torch.Tensor, start: int, end: int) -> torch.Tensor:
-        batch = SimpleNamespace(
+    def batch(self, texts: torch.Tensor, start: int, end: int) -> Any:
+        depth = self.hasher.lookback_depth
+        padded = torch.nn.functional.pad(texts, (depth, 0), value=-1)
+        self.state.lookback_token_ids = padded[:, start : start + depth].flip(1).int()
+        return SimpleNamespace(
             input_ids=texts[:, start:end].flatten().int(),
             positions=torch.arange(start, end).repeat(len(texts)),
             query_start_loc=torch.arange(len(texts) + 1).int() * (end - start),
         )
-        depth = self.hasher.lookback_depth
-        padded = torch.nn.functional.pad(texts, (depth, 0), value=-1)
-        self.state.lookback_token_ids = padded[:, start : start + depth].flip(1).int()
+
+    def hashes(self, batch: Any, earlier: torch.Tensor) -> torch.Tensor:
+        is_image, was_image = map(mm_preprocess.image_sentinel_mask, (batch.input_ids, earlier))
+        places = batch.positions, batch.query_start_loc
+        return self.hasher(batch.input_ids, *places, is_image, earlier, was_image)
+
+    @torch.inference_mode()
+    def _step(self, texts: torch.Tensor, start: int, end: int) -> torch.Tensor:
+        batch = self.batch(texts, start, end)
         earlier = self.state.prepare_inputs(batch, None)["lookback_token_ids"]
         if os.environ["MNEME_ENGRAM_TABLE"]:
             # As in the replay of a CUDA graph, the plug-in does not see the forward pass's ids.
             hashes, _ = self.hasher.dummy_hashes(batch.input_ids)
         else:
-            is_image, was_image = map(mm_preprocess.image_sentinel_mask, (batch.input_ids, earlier))
-            hashes = self.hasher(
-                batch.input_ids,
-                batch.positions,
-                batch.query_start_loc,
-                is_image,
-                earlier,
-                was_image,
-            )
+            hashes = self.hashes(batch, earlier)
         rows = []
         for layer in self.layers.values():
             layer.prepare_embeddings(hashes[:, layer.layer_hash_index])

@@ -65,8 +65,10 @@ def _selected() -> dict[str, Any] | None:
 def _create_storage(original: Callable[..., Any], config: str | None = None) -> Any:
     if (options := _options(config)) is None:
         return original(config)
+    from mneme.sglang import scheduler
     from mneme.sglang.engram import from_options
 
+    scheduler.install()
     return from_options(options)
 
 
@@ -75,8 +77,10 @@ def _build_embedding(construct: Callable[..., None], embed: Any, *given: Any, **
     if (options := _selected()) is None:
         construct(embed, *given, **named)
         return
+    from mneme.sglang import scheduler
     from mneme.sglang.deepseek import TableBackend
 
+    scheduler.install()
     TableBackend(options, *given, **named).install_params(embed)
 
 
@@ -104,6 +108,11 @@ def _load_model(load: Callable[..., Any], **named: Any) -> Any:
                 f"this {text.model_type} model has no n-gram rows of Qwen4 or DeepSeek-V4.1: "
                 "leave --hi-engram-config out"
             )
+        else:
+            from mneme.sglang import scheduler
+
+            # A pipeline stage without Engram layers builds no storage.
+            scheduler.install()
     if why:
         log.warning("SGLang loads the model's own rows, and none from mneme, because %s", why)
     return load(**named)

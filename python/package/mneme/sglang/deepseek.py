@@ -69,4 +69,6 @@ class TableBackend(EngramStorage):
 
     def gather(self, indices: torch.Tensor) -> torch.Tensor:
         """The decoded rows of a layer's row ids."""
+        if self._on_stream(indices) is not None:
+            return self._enqueue(indices, self._dim, torch.bfloat16)
         return deepseek.decode(self.lookup(indices), self._dim)

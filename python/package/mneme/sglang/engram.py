@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import inspect
+import json
 import time
 import warnings
 import weakref
@@ -19,9 +20,9 @@ from sglang.srt.model_executor.runner_backend_utils.breakable_cuda_graph import 
     breakable_cuda_graph as graphs,
 )
 
-from mneme import _mneme, notices, qwen4
+from mneme import _mneme, gpu, plugins, qwen4, salts
 from mneme.adapters import log
-from mneme.client import connect
+from mneme.client import Client, connect
 from mneme.errors import (
     InvalidError,
     NoTableError,
@@ -42,9 +43,21 @@ _PULLED_BYTES = 16 << 20
 _LOAD_SECONDS = 3600.0
 _POLL_SECONDS = 0.1
 
-#: Prefill graphs of the default kind, `breakable`, leave the lookup out of their capture.
+#: The ids of one lookup on a stream. More take several, which bounds its pinned memory.
+_IDS_MAX = 1 << 18
+
+#: For a lookup on the host. Prefill graphs of the default kind, `breakable`, do not capture it.
 _NO_GRAPHS = "--disable-decode-cuda-graph"
 _BREAKABLE = "--cuda-graph-backend-decode breakable"
+
+#: The storages of this process that are not closed.
+storages: weakref.WeakSet[EngramStorage] = weakref.WeakSet()
+
+
+def name_of(table: str, layer: int, rank: int = 0, ranks: int = 1) -> str:
+    """The table of a layer, or of one rank's part of it."""
+    name = f"{table}.layer{layer}" if layer else table
+    return f"{name}.rank{rank}of{ranks}" if ranks > 1 else name
 
 
 def from_options(options: Mapping[str, Any]) -> EngramStorage:
@@ -93,10 +106,14 @@ class EngramStorage(HiCacheEngramStorage):
         self._layer = 0 if module is None else int(module.ple_layer_index)
         self._module: Any = module and weakref.proxy(module)
         self._embedding: Any = embedding and weakref.proxy(embedding)
-        self._client = connect(config, **(client or {}))
+        # With one client, the GPU registers the memory of a table once for all layers.
+        self._settings = json.dumps([config, client], sort_keys=True, default=str)
+        peers = (own._client for own in storages if own._settings == self._settings)
+        self._client: Client = next(peers, None) or connect(config, **(client or {}))
         #: The table, its row for id 0, and the number of ids.
         self._rows: tuple[Table, int, int] | None = None
-        self._switches: int | None = None
+        #: It is empty until the first ids on a GPU, and has `None` if the host must look them up.
+        self._lookups: dict[torch.device, gpu.Lookup | None] = {}
         self._imported = None if load_rows else qwen4.ModelTable(self._client.table(table))
         if self._imported is not None:
             if module is None or embedding is None:
@@ -105,6 +122,7 @@ class EngramStorage(HiCacheEngramStorage):
                 raise InvalidError(f"table '{table}' has NVFP4 rows: serve it with vLLM")
             self._imported.check_config(module.config)
             without_rows.mark(embedding, self._check_loaded)
+        storages.add(self)
 
     def initialize(self, rows: torch.Tensor) -> None:
         """Publishes `rows` unless the table has a version. That version wins, and is compared."""
@@ -131,14 +149,56 @@ class EngramStorage(HiCacheEngramStorage):
         self._rows = (table, first, min(count, len(own)))
 
     def lookup(self, ids: torch.Tensor) -> torch.Tensor:
-        """The rows of `ids`, on their device; zeros for -1. A failure is an exception."""
+        """The rows of `ids`, on their device; zeros for -1.
+
+        A failure on the host is an exception. One on a GPU is raised by `check`, or traps.
+        """
         if ids.dtype not in (torch.int32, torch.int64):
             raise TypeError(f"ids have dtype {ids.dtype}: give int32 or int64")
+        if self._on_stream(ids) is not None:
+            table, _, _ = self._rows or self._open()
+            return self._enqueue(ids, _row_bytes(table), torch.uint8)
         # With this setting Qwen4 looks rows up on a side stream, where a graph cannot break.
         is_captured = self._module and graphs.get_breakable_capture_recorder() is not None
         if is_captured and self._module.config.ple_offload_embedding:
             raise InvalidError(f"with mneme, {_BREAKABLE} needs --no-ple-offload-embedding")
         return self._read(ids)
+
+    def check(self) -> None:
+        """Raises if a lookup on a GPU has failed. It does not wait for the GPU."""
+        for lookup in filter(None, self._lookups.values()):
+            plugins.check(lookup)
+
+    def follow(self, version: salts.Version) -> None:
+        """Makes the next lookup read the scheduler's version or a later one."""
+        if self._imported is not None or self._rows is not None:
+            table, _, _ = self._rows or self._open()
+            salts.catch_up(table, version)
+
+    def _on_stream(self, ids: torch.Tensor) -> gpu.Lookup | None:
+        """The lookup that serves these ids without the host."""
+        if ids.is_cuda and ids.device not in self._lookups:
+            from mneme.sglang.scheduler import is_checked
+
+            table, first, count = self._rows or self._open()
+            source = gpu.Source(table, rows=range(first, first + count), padding_id=-1)
+            self._lookups[ids.device] = plugins.stream_lookup(
+                [source], _IDS_MAX, device=ids.device, deadline=self._deadline, checked=is_checked()
+            )
+        return self._lookups.get(ids.device)
+
+    def _enqueue(self, ids: torch.Tensor, width: int, dtype: torch.dtype) -> torch.Tensor:
+        """Padded lanes need no mask: both models reduce any token to a row of the layer."""
+        lookup, out = self._lookups[ids.device], ids.new_empty((*ids.shape, width), dtype=dtype)
+        assert lookup is not None
+        if 0 < ids.numel() <= _IDS_MAX and ids.ndim:
+            lookup([ids], [out])
+        elif ids.numel():
+            for own, rows in zip(
+                ids.flatten().split(_IDS_MAX), out.view(-1, width).split(_IDS_MAX)
+            ):
+                lookup([own], [rows])
+        return out
 
     def _new_rows(self, ids: torch.Tensor) -> torch.Tensor:
         """The buffer that each replay of a breakable graph fills."""
@@ -149,11 +209,10 @@ class EngramStorage(HiCacheEngramStorage):
     def _read(self, ids: torch.Tensor) -> torch.Tensor:
         if ids.is_cuda and torch.cuda.is_current_stream_capturing():
             raise InvalidError(
-                f"a lookup in mneme cannot be captured: use {_NO_GRAPHS} or {_BREAKABLE}, and no "
-                "other --cuda-graph-backend-prefill than breakable"
+                f"mneme cannot capture a lookup on this GPU: use {_NO_GRAPHS} or {_BREAKABLE}, and "
+                "no other --cuda-graph-backend-prefill than breakable"
             )
         table, first, count = self._rows or self._open()
-        self._switches = notices.of_engram_version(table, self._switches)
         local = ids.cpu().numpy().reshape(-1).astype(np.int64)
         wrong = local[(local < -1) | (local >= count)]
         if wrong.size:
@@ -170,8 +229,12 @@ class EngramStorage(HiCacheEngramStorage):
         return out.to(ids.device, non_blocking=True).reshape(*ids.shape, shape[1])
 
     def close(self) -> None:
-        """Ends the connections. The table stays."""
-        self._client.close()
+        """Ends the connections, unless another layer uses them. The table stays."""
+        storages.discard(self)
+        for lookup in filter(None, self._lookups.values()):
+            lookup.close()
+        if all(own._client is not self._client for own in storages):
+            self._client.close()
 
     def _check_loaded(self) -> None:
         """Compares an imported table with what only the checkpoint decides."""
@@ -205,13 +268,13 @@ class EngramStorage(HiCacheEngramStorage):
             if self._layer >= len(sizes):
                 raise InvalidError(f"table '{self._name}' has no Engram layer {self._layer}")
             return self._name, sum(sizes[: self._layer]) + start, sizes[self._layer] - start, True
-        name = f"{self._name}.layer{self._layer}" if self._layer else self._name
+        name = name_of(self._name, self._layer)
         if ranks == 1:
             return name, 0, None, False
         if self._describe(name) is not None:
             return name, start, None, True
         rank = part.padded_org_vocab_start_index // part.num_org_elements_padded
-        return f"{name}.rank{rank}of{ranks}", 0, None, False
+        return name_of(self._name, self._layer, rank, ranks), 0, None, False
 
     def _load(self, name: str, rows: Bytes) -> bool:
         """Gives a table without a version these rows. Returns whether this call did that."""

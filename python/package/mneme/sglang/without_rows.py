@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from mneme import qwen4
+from mneme import plugins, qwen4
 
 Weights = Iterable[tuple[str, torch.Tensor]]
 
@@ -38,8 +38,8 @@ def _install() -> None:
     from sglang.srt.layers.quantization.unquant import UnquantizedEmbeddingMethod
     from sglang.srt.models.qwen4_exp import Qwen4ExpForConditionalGeneration
 
-    qwen4.wrap(UnquantizedEmbeddingMethod, "create_weights", _create_weights)
-    qwen4.wrap(Qwen4ExpForConditionalGeneration, "load_weights", _load_weights)
+    plugins.wrap(UnquantizedEmbeddingMethod, "create_weights", _create_weights)
+    plugins.wrap(Qwen4ExpForConditionalGeneration, "load_weights", _load_weights)
 
 
 def _create_weights(
