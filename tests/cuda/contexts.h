@@ -74,8 +74,8 @@ static unsigned profile_of(const char *text) {
     return traits;
 }
 
-static std::atomic<unsigned> profile = profile_of(getenv("MNEME_CUDA_PROFILE"));
-static bool has(Trait trait) { return profile.load(std::memory_order_relaxed) >> trait & 1; }
+static const unsigned profile = profile_of(getenv("MNEME_CUDA_PROFILE"));
+static bool has(Trait trait) { return profile >> trait & 1; }
 
 static struct {
     std::atomic<long long> launches, graph_launches, kernels, waits, held_reads, misuses;

@@ -25,11 +25,8 @@
 //     free-waits           cuMemFree and cuMemHostUnregister wait for all streams of the device.
 //     odd-timer            The GPU's timer starts at 0, is 0.02 % slow, and ticks every 131 us.
 //
-// Tests may also call these functions, which need no context unless they take a stream:
+// To hold a stream still, give it a host function that waits. Tests may also call these functions:
 //
-//     void standin_profile(const char *words)  Replaces the profile.
-//     int standin_hold(CUstream)               Work that the stream gets from now on stands still,
-//     int standin_release(CUstream)            until this call.
 //     void standin_hold_reads(int on)          Kernels stand still when they read read-only memory.
 //     long long standin_count(const char *)    Reads one of the counters below.
 //
@@ -47,24 +44,6 @@
 #include "graphs.h"
 #include "memory.h"
 #include "kernels.h"
-
-EXPORT void standin_profile(const char *words) { profile = profile_of(words); }
-
-EXPORT int standin_hold(Stream *handle) {
-    ENTER_STREAM(handle);
-    stream->held_from = std::min(stream->held_from, stream->submitted);
-    return SUCCESS;
-}
-
-EXPORT int standin_release(Stream *handle) {
-    Guard guard(state);
-    if (is_default(handle) && context_stack.empty()) return INVALID_CONTEXT;
-    Stream *stream = stream_of(handle);
-    if (!stream) return INVALID_HANDLE;
-    stream->held_from = NEVER;
-    stream->has_work.notify_one();
-    return SUCCESS;
-}
 
 EXPORT void standin_hold_reads(int on) { reads_are_held = on; }
 

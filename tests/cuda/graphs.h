@@ -39,20 +39,18 @@ EXPORT int cuThreadExchangeStreamCaptureMode(int *mode) {
     return SUCCESS;
 }
 
-EXPORT int cuStreamIsCapturing(Stream *handle, int *status) {
-    ENTER_STREAM(handle);
-    *status = stream->capture ? 1 + stream->capture->is_spoiled : 0;
-    return SUCCESS;
-}
-
 // It does not give the dependencies.
 EXPORT int cuStreamGetCaptureInfo_v2(Stream *handle, int *status, uint64_t *id, Graph **graph,
                                      void *, void *) {
-    TRY(cuStreamIsCapturing(handle, status));
     ENTER_STREAM(handle);
+    *status = stream->capture ? 1 + stream->capture->is_spoiled : 0;
     if (id && *status == 1) *id = stream->capture->id;
     if (graph && *status == 1) *graph = stream->capture->graph;
     return SUCCESS;
+}
+
+EXPORT int cuStreamIsCapturing(Stream *handle, int *status) {
+    return cuStreamGetCaptureInfo_v2(handle, status, nullptr, nullptr, nullptr, nullptr);
 }
 
 EXPORT int cuStreamBeginCapture_v2(Stream *handle, int mode) {

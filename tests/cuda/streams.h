@@ -1,7 +1,6 @@
 // Streams and events, and what a capture forbids them.
 
 using Work = std::function<void()>;
-constexpr uint64_t NEVER = UINT64_MAX;
 
 // A place in a stream, which is reached when all work before it has ended.
 struct Mark {
@@ -45,7 +44,7 @@ struct Stream {
     bool is_blocking;
     bool is_destroyed = false;
     std::deque<Item> queue;
-    uint64_t submitted = 0, done = 0, held_from = NEVER;
+    uint64_t submitted = 0, done = 0;
     std::condition_variable has_work;
     std::shared_ptr<Capture> capture;
     // The nodes that the next captured one follows.
@@ -76,7 +75,7 @@ static void serve(Stream *stream) {
     push_context("a stream", stream->context);
     Guard guard(state);
     while (!stream->is_destroyed || !stream->queue.empty()) {
-        if (stream->queue.empty() || stream->done >= stream->held_from) {
+        if (stream->queue.empty()) {
             stream->has_work.wait(guard);
             continue;
         }

@@ -58,9 +58,9 @@ def await_way(lookup, way="auto"):
     until(lambda: set(lookup.ways) == {fastest_way() if way == "auto" else way}, 30)
 
 
-def opened(sources, max_ids=256, **options):
+def opened(sources, max_ids=256, device=0, **options):
     """A lookup that sets its status instead of ending the context."""
-    return gpu.Lookup(sources, max_ids, checked=True, **options)
+    return gpu.Lookup(sources, max_ids, device=device, checked=True, **options)
 
 
 def look_up(lookup, stream, ids, width, dtype=np.float32, **options):
@@ -127,6 +127,8 @@ def frozen_client():
             LIBC.tgkill(os.getpid(), thread, number)
         return not others
 
+    # Beside the thread of the one lookup, others come and go. They may hold a lock of the driver.
+    until(lambda: "".join(client_threads().values()).count("mneme-gpu") == 1)
     LIBC.signal(signal.SIGUSR1, LIBC.pause)
     LIBC.signal(signal.SIGUSR2, LIBC.getpid)
     try:

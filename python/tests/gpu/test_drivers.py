@@ -77,7 +77,7 @@ def test_a_gpu_that_cannot_run_the_kernel_is_unsupported(cluster, name, profile,
 def no_driver(tmp_path):
     """An environment in which the driver does not load, even on a host that has one."""
     (tmp_path / "libcuda.so.1").touch()
-    return {"LD_LIBRARY_PATH": str(tmp_path)}
+    return {"LD_LIBRARY_PATH": f"{tmp_path}:{os.environ.get('LD_LIBRARY_PATH', tmp_path)}"}
 
 
 def test_a_host_without_a_driver_is_unsupported(cluster, name, no_driver):

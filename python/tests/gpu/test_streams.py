@@ -191,18 +191,24 @@ def test_two_devices_read_one_table(table, stream):
 
 
 @on_stream
-def test_overlapping_use_never_gives_wrong_rows(table, stream, way):
+@pytest.mark.parametrize("count", [200, 5000])
+def test_overlapping_use_never_gives_wrong_rows(table, stream, way, count):
     """Two graphs replay one lookup at once, which is the caller's fault."""
-    streams, keys = [stream, driver.Stream()], [np.arange(200), np.arange(500, 700)]
-    ids, outs = [*map(Array, keys)], [Array.garbage((200, 5)) for _ in keys]
-    with opened(table, way=way, deadline=2) as lookup:
+    streams, keys = (
+        [stream, driver.Stream()],
+        np.random.default_rng(3).integers(1000, size=(2, count)),
+    )
+    ids, outs = [*map(Array, keys)], [Array.garbage((count, 5)) for _ in keys]
+    with opened(table, count, way=way, deadline=2) as lookup:
         graphs = []
         for own, *arrays in zip(streams, ids, outs):
             with own.capture() as graph:
                 lookup(*arrays, stream=own)
             graphs.append(graph)
-        for _ in range(200):
+        for _ in range(50):
             failures = lookup.stats()["failures"]
+            for out in outs:
+                out.write(0)
             for graph in graphs:
                 graph.launch()
             driver.call("cuCtxSynchronize")
@@ -211,6 +217,30 @@ def test_overlapping_use_never_gives_wrong_rows(table, stream, way):
                     assert lookup.stats()["failures"] > failures
                 else:
                     assert_same_bits(found, ROWS[own])
+    streams[1].close()
+
+
+@pytest.mark.parametrize("count", [200, 5000])
+def test_a_lookup_that_begins_during_a_gather_fails_alone(table, stream, count):
+    side, keys = driver.Stream(), np.arange(count) % 1000
+    ids, out, other = Array(keys), Array.garbage((count, 5)), Array.garbage((1, 5))
+    with opened(table, count) as lookup:
+        assert driver.count("held_reads") == 0
+        driver.library().standin_hold_reads(1)
+        try:
+            lookup(ids, out, stream=stream)
+            until(lambda: driver.count("held_reads"))
+            lookup(ids[7:8], other, stream=side)
+            until(lambda: lookup.stats()["failures"], 10)
+        finally:
+            driver.library().standin_hold_reads(0)
+        driver.call("cuCtxSynchronize")
+        with pytest.raises(mneme.MnemeError, match="overlap"):
+            lookup.check()
+    assert_same_bits(out.read(), ROWS[keys])
+    assert np.isnan(other.read()).all()
+    side.close()
+    until(lambda: not table.views(), 20)
 
 
 @on_stream
