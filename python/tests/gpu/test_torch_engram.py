@@ -418,7 +418,7 @@ def test_a_graph_of_a_dropped_table_fails(cluster, table):
     module, tokens = Engram(table), TOKENS.cuda()
     replay = captured(lambda: module(tokens))
     cluster.drop(table.name)
-    assert replay().isnan().all()
+    until(lambda: replay().isnan().all())  # the nodes learn of it a moment later
     with pytest.raises(mneme.MnemeError, match=table.name):
         module.check()
 
@@ -436,13 +436,14 @@ def test_a_table_that_is_created_again_behaves_as_on_the_host(cluster, table, is
     if is_sealed:
         table.seal()
     module = Engram(table)
-    assert outcome(TOKENS.cuda()) == outcome(TOKENS)
+    before = outcome(TOKENS)
+    assert outcome(TOKENS.cuda()) == before
     for geometry in GEOMETRY, dataclasses.replace(GEOMETRY, seed=7):
         cluster.drop(table.name)
         again = fill(create(cluster, table.name, geometry, dim=4), 1)
         if is_sealed:
             again.seal()
-        assert outcome(TOKENS.cuda()) == outcome(TOKENS)
+        until(lambda: outcome(TOKENS.cuda()) == outcome(TOKENS) != before)
 
 
 def test_a_closed_client_raises(cluster, table):
