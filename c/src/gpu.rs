@@ -369,7 +369,7 @@ impl mneme_gpu_source {
 impl From<GpuError> for Error {
     fn from(error: GpuError) -> Self {
         let code = match &error {
-            GpuError::Pull { error, .. } => return error.as_ref().into(),
+            GpuError::Pull { error, .. } => Self::from(error.as_ref()).code(),
             GpuError::Unsupported(_) => MNEME_ERROR_NO_GPU,
             GpuError::Invalid(_) | GpuError::Busy => MNEME_ERROR_INVALID,
             GpuError::OutOfRange { .. } => MNEME_ERROR_OUT_OF_RANGE,

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use mneme_host::clock;
 use mneme_memory::attached::{Attached, gather};
+use mneme_memory::header::HeaderMarks;
 use mneme_net::background::boxed;
 use mneme_proto::cache::not_for_caches;
 use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
@@ -133,11 +134,11 @@ impl View {
         !self.access.leases.is_empty()
     }
 
-    /// See [`Attached::header`].
+    /// See [`Attached::marks`].
     #[doc(hidden)]
     #[must_use]
-    pub fn header(&self, shard: u32) -> Option<(*const [u8], [(usize, u64); 2])> {
-        Some(self.shards.get(shard as usize)?.as_ref()?.header())
+    pub fn marks(&self, shard: u32) -> Option<HeaderMarks> {
+        Some(self.shards.get(shard as usize)?.as_ref()?.marks())
     }
 
     /// Whether a map has the view's version, in the regions that the view has mapped.

@@ -74,7 +74,12 @@ fn outs_of(given: Vec<GivenOut>) -> Vec<Out> {
 
 fn exception(py: Python<'_>, error: &GpuError) -> PyErr {
     let class = match error {
-        GpuError::Pull { table, error } => return errors::of_client(py, Some(table), error),
+        GpuError::Pull {
+            table,
+            error: cause,
+        } => {
+            return errors::with_message(py, Some(table), cause, error.to_string());
+        }
         GpuError::Unsupported(_) => "UnsupportedError",
         GpuError::Invalid(_) | GpuError::Busy => "InvalidError",
         GpuError::OutOfRange { .. } => "OutOfRangeError",

@@ -92,6 +92,12 @@ EXPORT int cuStreamEndCapture(Stream *handle, Graph **graph) {
     return misuse(STREAM_CAPTURE_UNJOINED, __func__, "a forked stream has not joined");
 }
 
+EXPORT int cuGraphCreate(Graph **graph, unsigned) {
+    ENTER();
+    graphs.insert(*graph = new Graph{std::make_shared<Graph::Content>()});
+    return SUCCESS;
+}
+
 EXPORT int cuGraphInstantiateWithFlags(Graph **executable, Graph *graph, unsigned long long) {
     ENTER();
     if (!graphs.contains(graph)) return misuse(INVALID_VALUE, __func__, "this is no graph");

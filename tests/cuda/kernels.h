@@ -200,3 +200,23 @@ EXPORT int cuLaunchKernel(Context *function, unsigned blocks, unsigned blocks_y,
     counts.launches++;
     return submit(__func__, stream, [=] { run_kernel(call, blocks, threads); });
 }
+
+struct KernelNode {
+    Context *function;
+    unsigned grid[3], block[3], shared_bytes;
+    void **arguments, **extra;
+};
+
+// The handle of a node is its number, counted from 1.
+EXPORT int cuGraphAddKernelNode(size_t *node, Graph *graph, const size_t *after, size_t count,
+                                const KernelNode *given) {
+    ENTER();
+    if (!graphs.contains(graph) || given->function != current() || !after != !count)
+        return misuse(INVALID_VALUE, __func__, "wrong graph, function or dependencies");
+    auto call = *(const kernel::Call *)given->arguments[0];
+    auto &nodes = graph->content->nodes;
+    nodes.push_back({[call, own = *given] { run_kernel(call, own.grid[0], own.block[0]); }, {}});
+    while (count--) nodes.back().after.insert(after[count] - 1);
+    *node = nodes.size();
+    return SUCCESS;
+}

@@ -114,7 +114,7 @@ fn a_paused_leader_gives_no_stale_answer_when_it_resumes() {
 fn the_client_of_a_gpu_follows_a_publish_that_its_silent_leader_does_not_announce() {
     let mut group = Group::start();
     let client = group.client();
-    Rows::create(&client, dense("source", 1000, 4, sgd(1.0)));
+    let _ = Rows::create(&client, dense("source", 1000, 4, sgd(1.0)));
     group.ok("table publish t --from source");
     let tables = [(); 2].map(|()| group.client().table("t").expect("the table"));
     let _yielding = tables[0].yielding_view().expect("a view");

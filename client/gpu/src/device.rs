@@ -8,12 +8,12 @@ use std::any::Any;
 use std::ffi::{CStr, c_int, c_void};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mneme_host::sync::lock;
 
 use crate::abi::Call;
-use crate::driver::{Driver, Handle};
+use crate::driver::{Driver, Handle, KernelNode};
 use crate::error::{GpuError, require};
 use crate::limits::{EXIT_WAIT, IDLE_POLL};
 
@@ -33,6 +33,14 @@ const USER_OBJECT_NO_DESTRUCTOR_SYNC: u32 = 1;
 /// A `cudaStream_t` of the device's primary context, as a number. 0 is the default stream.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stream(pub usize);
+
+/// The stages and the shape of one launch.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Launch {
+    pub(crate) stages: u32,
+    pub(crate) blocks: u32,
+    pub(crate) threads: u32,
+}
 
 /// What decides how lookups work on one GPU.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -215,17 +223,22 @@ impl Device {
         result
     }
 
-    /// Launches the kernel with `blocks` of `threads`.
+    /// Launches the kernel.
     ///
     /// # Safety
     /// The stream exists, and all memory that `call` names lasts until the kernel has run.
     pub(crate) unsafe fn launch(
         &self,
         stream: Stream,
-        call: &Call,
-        [blocks, threads]: [u32; 2],
+        call: &mut Call,
+        Launch {
+            stages,
+            blocks,
+            threads,
+        }: Launch,
     ) -> Result<(), GpuError> {
-        let arguments = [std::ptr::from_ref(call).cast()];
+        call.stages = stages;
+        let arguments = [std::ptr::from_ref(&*call).cast()];
         let (arguments, none) = (arguments.as_ptr(), std::ptr::null());
         let stream = Handle(stream.0);
         // SAFETY: the kernel takes one `Call`, which the driver copies. The rest is the caller's.
@@ -430,21 +443,79 @@ impl OwnStream {
         Stream(self.handle.0)
     }
 
-    /// Captures what `launch` puts on this stream, replays it `times` times, and waits for that.
-    pub(crate) fn replay(
+    /// Captures what `launch` puts on this stream, and times `times` replays. Meanwhile no thread
+    /// may wait for the whole device, so only a program that owns its process may call this.
+    pub(crate) fn time_capture(
         &self,
         times: usize,
         launch: impl FnOnce() -> Result<(), GpuError>,
-    ) -> Result<std::time::Duration, GpuError> {
+    ) -> Result<Duration, GpuError> {
         let mut graph = Handle(0);
-        let mut executable = Handle(0);
-        // SAFETY: each object is used only between its creation and its end.
+        // SAFETY: the stream exists, and the graph is new.
         self.device.call(|driver| unsafe {
             driver.cuStreamBeginCapture_v2(self.handle, CAPTURE_MODE_RELAXED)?;
             let launched = launch();
             driver.cuStreamEndCapture(self.handle, &mut graph)?;
-            let made = launched
-                .and_then(|()| driver.cuGraphInstantiateWithFlags(&mut executable, graph, 0));
+            self.replay(driver, graph, launched, times)
+        })
+    }
+
+    /// Runs these launches of the kernel in a graph, one after the other, and waits for them.
+    ///
+    /// # Safety
+    /// As [`Device::launch`].
+    pub(crate) unsafe fn run_in_graph(
+        &self,
+        call: &Call,
+        mut launches: impl Iterator<Item = Launch>,
+    ) -> Result<(), GpuError> {
+        let mut graph = Handle(0);
+        let mut last = None;
+        // SAFETY: the driver copies each node's arguments. The rest is the caller's.
+        self.device.call(|driver| unsafe {
+            driver.cuGraphCreate(&mut graph, 0)?;
+            let added = launches.try_for_each(
+                |Launch {
+                     stages,
+                     blocks,
+                     threads,
+                 }| {
+                    let call = Call { stages, ..*call };
+                    let arguments = [std::ptr::from_ref(&call).cast()];
+                    let kernel = KernelNode {
+                        function: self.device.kernel,
+                        grid: [blocks, 1, 1],
+                        block: [threads, 1, 1],
+                        shared_bytes: 0,
+                        arguments: arguments.as_ptr(),
+                        extra: std::ptr::null(),
+                    };
+                    let before = last;
+                    let after = before.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
+                    let node = last.insert(Handle(0));
+                    driver.cuGraphAddKernelNode(node, graph, after, before.iter().count(), &kernel)
+                },
+            );
+            self.replay(driver, graph, added, 1).map(drop)
+        })
+    }
+
+    /// Replays a graph if it was `built`, destroys it, and returns how long the replays took.
+    ///
+    /// # Safety
+    /// The graph exists, and the context is current.
+    unsafe fn replay(
+        &self,
+        driver: &Driver,
+        graph: Handle,
+        built: Result<(), GpuError>,
+        times: usize,
+    ) -> Result<Duration, GpuError> {
+        let mut executable = Handle(0);
+        // SAFETY: each object is used only between its creation and its end.
+        unsafe {
+            let made =
+                built.and_then(|()| driver.cuGraphInstantiateWithFlags(&mut executable, graph, 0));
             driver.cuGraphDestroy(graph).and(made)?;
             let begun = Instant::now();
             let replayed =
@@ -455,7 +526,7 @@ impl OwnStream {
             replayed
                 .and(driver.cuGraphExecDestroy(executable))
                 .and(ended)
-        })
+        }
     }
 }
 

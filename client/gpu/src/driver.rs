@@ -12,6 +12,18 @@ use crate::limits::DRIVER_VERSION_MIN;
 #[repr(transparent)]
 pub(crate) struct Handle(pub(crate) usize);
 
+/// `CUDA_KERNEL_NODE_PARAMS_v1`.
+#[derive(Debug)]
+#[repr(C)]
+pub(crate) struct KernelNode {
+    pub(crate) function: Handle,
+    pub(crate) grid: [c_uint; 3],
+    pub(crate) block: [c_uint; 3],
+    pub(crate) shared_bytes: c_uint,
+    pub(crate) arguments: *const *const c_void,
+    pub(crate) extra: *const *const c_void,
+}
+
 macro_rules! driver {
     ($($name:ident($($value:ident: $argument:ty),*);)*) => {
         /// The driver's functions, with the contracts of `<cuda.h>`.
@@ -74,6 +86,11 @@ driver! {
     cuStreamGetCaptureInfo_v2(
         stream: Handle, status: &mut c_int, id: &mut u64, graph: &mut Handle,
         dependencies: &mut *const Handle, dependency_count: &mut usize
+    );
+    cuGraphCreate(graph: &mut Handle, flags: c_uint);
+    cuGraphAddKernelNode(
+        node: &mut Handle, graph: Handle, dependencies: *const Handle, dependency_count: usize,
+        kernel: &KernelNode
     );
     cuGraphInstantiateWithFlags(executable: &mut Handle, graph: Handle, flags: u64);
     cuGraphLaunch(executable: Handle, stream: Handle);

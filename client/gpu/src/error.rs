@@ -24,7 +24,7 @@ pub enum GpuError {
     #[error("{0}")]
     Invalid(String),
     /// A pull has failed.
-    #[error("{error}")]
+    #[error("table '{table}': {error}")]
     Pull {
         /// The table.
         table: String,

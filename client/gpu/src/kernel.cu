@@ -58,18 +58,24 @@ enum Form { ROW = 3, FIRST_PLANE, OTHER_PLANES };
 // The key of a dense table that stands for padding.
 #define NO_ROW (~0ull)
 
+// A word in host memory, and the values with which rows are valid.
+struct Mark {
+    const u64 *address;
+    u64 values[2];
+};
+
 // One version of a sealed dense table, in device memory. It never changes.
 struct Version {
     u64 rows, padding_key, block_shift, shard_shift, piece_shift, pieces_per_shard, mark_count;
     const u64 *const *pieces;
-    // Pairs of an address in a region's header and its value, which changes before the rows do.
-    const u64 *marks;
+    // Words of the regions' headers, which change before the rows do.
+    const Mark *marks;
 };
 
 // In pinned host memory. Each word has one writer.
 struct Mailbox {
     // Written by the GPU.
-    u64 started, started_at, asked, finished, calls_done, padding[3];
+    u64 started, started_at, asked, finished, calls_done, begun, padding[2];
     u64 failures, stalls, cause, cause_source, cause_id, more_padding[3];
     u64 counts[SOURCES_MAX];
     // Written by the host. `answered` is twice the number of a lookup, plus 1 if that has failed.
@@ -343,13 +349,20 @@ __device__ void store_value(u8 *to, u32 form, u32 index, float value) {
     }
 }
 
-// Writes the values whose codes are in one word of a row. Without a row they are `fill`.
-__device__ void decode(const Source &source, u32 form, const u64 *row, u32 word, float fill,
-                       u8 *to) {
+// One word of a row, and where that row goes. Padding has no row, and bits of 0.
+struct Item {
+    const u64 *row;
+    u64 bits;
+    u32 word;
+    u8 *to;
+};
+
+// Writes the values whose codes are in an item. Without a row they are `fill`.
+__device__ void decode(const Source &source, u32 form, Item item, float fill) {
+    auto [row, codes, word, to] = item;
     u32 bits = bits_of(source.code), first = word * (64 / bits), end = first + 64 / bits;
     if (end > source.dim) end = source.dim;
     if (first >= end) return;
-    u64 codes = row ? host_load(row + word) : 0;
     u32 scale_bytes = bits_of(source.scale) / 8, block_end = 0;
     float scale = 1, bias = 0;
     for (u32 index = first; index < end; index++, codes >>= bits) {
@@ -371,12 +384,19 @@ __device__ void decode(const Source &source, u32 form, const u64 *row, u32 word,
     }
 }
 
-// Writes the bytes of one word of a row that belong to the output.
-__device__ void copy(const Source &source, u32 form, const u64 *row, u32 word, u32 poison, u8 *to) {
-    u32 first = form == OTHER_PLANES ? source.first_plane_bytes : 0, at = word * 8;
-    u32 end = form == FIRST_PLANE ? source.first_plane_bytes : source.row_bytes;
-    if (at + 8 <= first || at >= end) return;
-    u64 bits = row ? host_load(row + word) : 0;
+// The bytes of a row that a form takes. Values come from the first plane, and from their scales.
+__device__ u32 first_byte(const Source &source, u32 form) {
+    return form == OTHER_PLANES ? source.first_plane_bytes : 0;
+}
+
+__device__ u32 end_byte(const Source &source, u32 form) {
+    return form == ROW || form == OTHER_PLANES ? source.row_bytes : source.first_plane_bytes;
+}
+
+// Writes the bytes of an item that belong to the output.
+__device__ void copy(const Source &source, u32 form, Item item, u32 poison) {
+    auto [row, bits, word, to] = item;
+    u32 first = first_byte(source, form), end = end_byte(source, form), at = word * 8;
     if (!poison && at >= first && at + 8 <= end && (u64)(to + (at - first)) % 8 == 0) {
         *(u64 *)(to + (at - first)) = bits;
         return;
@@ -412,15 +432,23 @@ __device__ void gather(const Call &call, bool has_failed, u32 thread, u32 thread
         const Source &source = call.sources[output.source];
         const Version *version = has_failed ? 0 : call.state->versions[output.source];
         u32 count = has_failed ? 0 : call.state->counts[output.source];
-        for (; item < items; item += threads) {
-            u32 at = item / output.words, word = item % output.words;
-            const u64 *row = at < count ? row_at(source, version, at) : 0;
+        u32 first = first_byte(source, output.form), end = end_byte(source, output.form);
+        auto load = [&](u32 number) {
+            u32 at = number / output.words, word = number % output.words;
+            bool is_read = at < count && word * 8 + 8 > first && word * 8 < end;
+            const u64 *row = is_read ? row_at(source, version, at) : 0;
             u8 *to = output.address + at / output.inner * output.outer_stride;
             to += (u64)(at % output.inner) * output.inner_stride;
+            return Item{row, row ? host_load(row + word) : 0, word, to};
+        };
+        // The load of the next item is under way while this one is written.
+        for (Item own = load(item), ahead; item < items; own = ahead) {
+            item += threads;
+            ahead = load(item);
             if (output.form >= ROW) {
-                copy(source, output.form, row, word, has_failed ? source.poison : 0, to);
+                copy(source, output.form, own, has_failed ? source.poison : 0);
             } else {
-                decode(source, output.form, row, word, __uint_as_float(has_failed ? ~0u : 0), to);
+                decode(source, output.form, own, __uint_as_float(has_failed ? ~0u : 0));
             }
         }
     }
@@ -429,18 +457,20 @@ __device__ void gather(const Call &call, bool has_failed, u32 thread, u32 thread
 // Fails unless the versions were still valid after their rows were read (I-7).
 __device__ void validate(const Call &call) {
     State &state = *call.state;
-    for (u32 index = 0; index < call.source_count; index++) {
-        const Version *version = state.versions[index];
-        for (u32 at = threadIdx.x; version && at < version->mark_count; at += blockDim.x) {
-            const u64 *mark = version->marks + 2 * at;
-            if (host_load((const u64 *)mark[0]) != mark[1]) fail(state, ENDED, index);
+    // Each source has a warp, so that all loads overlap.
+    for (u32 lane = threadIdx.x; lane < 32 * call.source_count; lane += blockDim.x) {
+        const Version *version = state.versions[lane / 32];
+        for (u32 at = lane % 32; version && at < version->mark_count; at += 32) {
+            const Mark &mark = version->marks[at];
+            u64 value = host_load(mark.address);
+            if (value != mark.values[0] && value != mark.values[1]) fail(state, ENDED);
         }
     }
     if (threadIdx.x != 0) return;
     // A view never becomes valid again, so a later renewal also covers the reads.
-    u64 read_at = timer_ns();
+    u64 read_at = timer_ns(), waits_from = state.is_asked ? state.started_at : read_at;
     for (u64 until = state.valid_until; read_at >= until; __nanosleep(64)) {
-        bool is_late = timer_ns() - read_at > call.deadline_ns;
+        bool is_late = timer_ns() - waits_from > call.deadline_ns;
         until = host_load(&call.mailbox->control[VALID_UNTIL]);
         if (read_at < until) return;
         if (host_load(&call.mailbox->ended) == state.sequence) return fail(state, ENDED);
@@ -490,13 +520,12 @@ extern "C" __global__ void __launch_bounds__(1024) lookup(const __grid_constant_
         if (is_first) report(call, BUSY, 0, 0);
     }
     if (!is_first || !(call.stages == ASK || call.stages & GATHER)) return;
-    if (is_owner) {
-        // Every load of a row has returned by now, so the host may unregister the memory.
-        if (call.stages & GATHER) host_store(&call.mailbox->finished, state.sequence);
-        state.blocks_done = 0;
-        __threadfence();
-        atomicExch(&state.owner, call.stages & GATHER ? 0 : 2 * call.ticket);
-    }
-    if (call.is_captured) return;
-    host_store(&call.mailbox->calls_done, atomicAdd(&state.calls_done, 1ull) + 1);
+    Mailbox &mailbox = *call.mailbox;
+    if (!call.is_captured) host_store(&mailbox.calls_done, atomicAdd(&state.calls_done, 1ull) + 1);
+    if (!is_owner) return;
+    // Every load of a version's word or rows has returned by now, so these stores follow them.
+    host_store(call.stages & GATHER ? &mailbox.finished : &mailbox.begun, state.sequence);
+    state.blocks_done = 0;
+    __threadfence();
+    atomicExch(&state.owner, call.stages & GATHER ? 0 : 2 * call.ticket);
 }

@@ -22,6 +22,11 @@ pub(crate) const TICK: Duration = Duration::from_millis(10);
 /// How long the thread polls without a pause after a request. It covers a step of a large model.
 pub(crate) const SPIN: Duration = Duration::from_millis(100);
 
+/// A yield that takes longer has given the core to another thread for its whole time slice. The
+/// thread then sleeps for [`BUSY_POLL`] between polls, because a waking thread gets a core at once.
+pub(crate) const YIELD_MAX: Duration = Duration::from_micros(200);
+pub(crate) const BUSY_POLL: Duration = Duration::from_micros(20);
+
 /// The pause between later polls, and so what the first lookup after a break may lose.
 pub(crate) const IDLE_POLL: Duration = Duration::from_millis(1);
 
@@ -34,6 +39,9 @@ pub(crate) const TIMER_DRIFT: u64 = 2000;
 
 /// The most that is registered at once. Other calls of the driver wait meanwhile, about 12 ms.
 pub(crate) const PIECE_BYTES: u64 = 128 << 20;
+
+/// The pause after each piece that is unregistered, which lets the program's launches through.
+pub(crate) const UNREGISTER_PAUSE: Duration = Duration::from_millis(1);
 
 /// The shards of a new version whose first and last rows the GPU reads in its trial.
 pub(crate) const TRIED_SHARDS: u32 = 64;

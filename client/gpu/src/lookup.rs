@@ -298,7 +298,11 @@ impl Lookup {
         // graph has `users`, and until the kernels of all counted calls have run.
         unsafe {
             let graph = slot.device.capture(stream)?;
-            call.is_captured = graph.is_some().into();
+            let was_captured = std::mem::replace(&mut call.is_captured, graph.is_some().into());
+            require!(
+                stages & ASK != 0 || call.output_count == 0 || was_captured == call.is_captured,
+                "a graph would replay only half of this lookup: capture both begin and finish"
+            );
             if let Some(why) = &self.host.waits_because {
                 require!(
                     graph.is_none(),

@@ -14,7 +14,7 @@ use mneme_host::sync::lock;
 
 use crate::abi::cause;
 use crate::error::GpuError;
-use crate::limits::{IDLE_POLL, SPIN, TERM, TICK};
+use crate::limits::{BUSY_POLL, IDLE_POLL, SPIN, TERM, TICK, YIELD_MAX};
 use crate::slot::Slot;
 use crate::timer::Timer;
 use crate::versions::{Follower, Registered};
@@ -58,6 +58,8 @@ struct Followed {
     follower: Arc<Follower>,
     /// The version whose address the mailbox has, unless a switch has just removed that.
     offered: Option<Arc<Registered>>,
+    /// The last lookup that cannot have taken it.
+    offered_after: u64,
     _listener: SwitchListener,
 }
 
@@ -98,6 +100,7 @@ impl Server {
                 index,
                 follower,
                 offered: None,
+                offered_after: 0,
                 _listener,
             });
         }
@@ -134,6 +137,7 @@ impl Server {
         let shared = self.shared.clone();
         let mailbox = shared.slot.mailbox();
         let mut spins_until = Instant::now();
+        let mut shares_core_until = spins_until;
         loop {
             if let Some(number) = mailbox.request() {
                 self.timer.observe(mailbox.started_at(), Instant::now());
@@ -150,12 +154,18 @@ impl Server {
                     return;
                 }
             }
+            let now = Instant::now();
             if (0..self.table_count).all(|table| mailbox.has_version(table)) {
                 thread::park_timeout(TICK);
-            } else if Instant::now() < spins_until {
-                thread::yield_now();
-            } else {
+            } else if now >= spins_until {
                 thread::park_timeout(IDLE_POLL);
+            } else if now < shares_core_until {
+                thread::park_timeout(BUSY_POLL);
+            } else {
+                thread::yield_now();
+                if now.elapsed() > YIELD_MAX {
+                    shares_core_until = now + SPIN;
+                }
             }
         }
     }
@@ -177,7 +187,8 @@ impl Server {
                 |old: &Arc<_>| current.as_ref().is_some_and(|own| Arc::ptr_eq(own, old));
             if let Some(old) = own.offered.take_if(|old| !is_current(old)) {
                 let last = mailbox.withdraw(own.index, old.switches, old.address);
-                self.withdrawn.push((last, old));
+                self.withdrawn
+                    .extend((last > own.offered_after).then_some((last, old)));
             }
             new.extend(
                 current
@@ -191,6 +202,7 @@ impl Server {
         } else {
             mailbox.renew(self.timer.at(now) + TERM.as_nanos() as u64);
             for (own, version) in new {
+                own.offered_after = mailbox.begun();
                 let is_offered = mailbox.offer(own.index, version.switches, version.address);
                 own.offered = is_offered.then_some(version);
             }

@@ -1,5 +1,6 @@
 //! The memory of one lookup that may be under way, on the GPU and on the host, and its launches.
 
+use std::iter::once;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
@@ -10,9 +11,9 @@ use zerocopy::{FromZeros, IntoBytes};
 
 use crate::abi::{self, ASK, Call, GATHER, STATE_BYTES};
 use crate::arrays::{Count, Ids, Out};
-use crate::device::{Buffer, Device, OwnStream, Registration, Stream};
+use crate::device::{Buffer, Device, Launch, OwnStream, Registration, Stream};
 use crate::error::{GpuError, require};
-use crate::limits::{BLOCK_THREADS, GATHER_THREADS, ONE_BLOCK_WORDS, SOURCES_MAX};
+use crate::limits::{BLOCK_THREADS, BUSY_POLL, GATHER_THREADS, ONE_BLOCK_WORDS, SOURCES_MAX};
 use crate::mailbox::Mailbox;
 use crate::source::Plan;
 
@@ -175,7 +176,7 @@ impl Slot {
         Ok(())
     }
 
-    /// Puts `stages` on a stream: in one launch, or with a second one for a large gather.
+    /// Puts `stages` on a stream.
     ///
     /// # Safety
     /// The stream exists, and the call's arrays and this slot last until the kernels have run.
@@ -185,6 +186,17 @@ impl Slot {
         call: &mut Call,
         stages: u32,
     ) -> Result<(), GpuError> {
+        // SAFETY: the caller's.
+        (self.launches(call, stages))
+            .try_for_each(|own| unsafe { self.device.launch(stream, call, own) })
+    }
+
+    /// One launch of these stages, or a second one for a large gather.
+    pub(crate) fn launches(
+        &self,
+        call: &Call,
+        stages: u32,
+    ) -> impl Iterator<Item = Launch> + use<> {
         let keys = |input: &abi::Input| u64::from(input.keys);
         let words =
             |out: &abi::Output| keys(&call.inputs[usize::from(out.source)]) * u64::from(out.words);
@@ -199,24 +211,21 @@ impl Slot {
         } else {
             call.inputs.iter().map(keys).sum()
         };
-        let one_block = |items: u64| {
-            [
-                1,
-                (items.clamp(1, BLOCK_THREADS.into()) as u32).next_multiple_of(32),
-            ]
-        };
-        let mut launch = |stages, shape| {
-            call.stages = stages;
-            // SAFETY: the caller's.
-            unsafe { self.device.launch(stream, call, shape) }
+        let one_block = |stages, items: u64| Launch {
+            stages,
+            blocks: 1,
+            threads: (items.clamp(1, BLOCK_THREADS.into()) as u32).next_multiple_of(32),
         };
         if words <= ONE_BLOCK_WORDS {
-            return launch(stages, one_block(keys.max(words)));
+            return once(one_block(stages, keys.max(words))).chain(None);
         }
-        launch(stages & !GATHER, one_block(keys))?;
         let most = self.device.report.multiprocessors.div_ceil(2);
-        let blocks = words.div_ceil(GATHER_THREADS.into()).min(most.into());
-        launch(GATHER, [blocks as u32, GATHER_THREADS])
+        let gather = Launch {
+            stages: GATHER,
+            blocks: words.div_ceil(GATHER_THREADS.into()).min(most.into()) as u32,
+            threads: GATHER_THREADS,
+        };
+        once(one_block(stages & !GATHER, keys)).chain(Some(gather))
     }
 
     /// Waits on the host until the stream's request has its answer, or the deadline has passed.
@@ -229,7 +238,7 @@ impl Slot {
         let begun = Instant::now();
         let deadline = Duration::from_nanos(self.template.deadline_ns);
         while self.mailbox().request().is_some() && begun.elapsed() < deadline {
-            std::thread::yield_now();
+            std::thread::sleep(BUSY_POLL);
         }
         Ok(())
     }

@@ -43,9 +43,7 @@ pub fn time_replays(
             .try_for_each(|_| launch())
             .map(|()| begun.elapsed())
     } else {
-        stream
-            .replay(1, launch)
-            .and_then(|_| stream.replay(times, launch))
+        (stream.time_capture(1, launch)).and_then(|_| stream.time_capture(times, launch))
     };
     let rows = rows.read(&stream)?;
     lookup.check()?;

@@ -1,4 +1,5 @@
 //! Tries a way before it is used: eagerly and in a graph, in a slot and on a stream of its own.
+//! The graph is not captured, because a capture makes other threads' waits for the device fail.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -10,7 +11,7 @@ use crate::abi::{ASK, Call, GATHER, WAIT};
 use crate::arrays::{Form, Ids, Out};
 use crate::device::{Buffer, Device, OwnStream, release};
 use crate::error::GpuError;
-use crate::limits::TRIAL_DEADLINE;
+use crate::limits::{BUSY_POLL, TRIAL_DEADLINE};
 use crate::slot::Slot;
 use crate::source::Plan;
 use crate::timer::Timer;
@@ -80,9 +81,16 @@ impl Trial {
     }
 
     fn works_on_stream(&self, expected: &impl Fn(u64) -> Vec<u8>) -> Result<bool, GpuError> {
-        let in_two_steps = || self.launch(ASK).and_then(|()| self.launch(WAIT | GATHER));
+        let in_graph = || {
+            let steps = [ASK, WAIT | GATHER].map(|stages| self.slot.launches(&self.call, stages));
+            // SAFETY: as in `launch`.
+            unsafe {
+                self.stream
+                    .run_in_graph(&self.call, steps.into_iter().flatten())
+            }
+        };
         Ok(self.gives(expected, || self.launch(ASK | WAIT | GATHER))?
-            && self.gives(expected, || self.stream.replay(1, in_two_steps).map(drop))?)
+            && self.gives(expected, in_graph)?)
     }
 
     fn works_with_wait(&self, expected: &impl Fn(u64) -> Vec<u8>) -> Result<bool, GpuError> {
@@ -121,7 +129,7 @@ pub(crate) fn exchange(device: &'static Device) -> Result<(Option<String>, Timer
                     unsafe { slot.rows(0)[..rows.len()].copy_from_slice(&rows) };
                     slot.mailbox().answer(number, true);
                 }
-                std::thread::yield_now();
+                std::thread::sleep(BUSY_POLL);
             }
         };
         let expected = |number| made_up(0..ROWS, number);

@@ -47,7 +47,8 @@ class Source:
             raise TypeError(f"rows: {rows!r:.60} is not a range with the step 1")
         if rows is not None and not 0 <= rows.start < rows.stop:
             raise arrays.invalid(f"rows: {rows!r} is empty, or begins below 0")
-        hashed, self._heads = None, None
+        hashed = None
+        self._heads: int | None = None
         if isinstance(table, engram.Engram):
             layers = [own["layer"] for own in table.numbers["layers"]]
             if layer is None and len(layers) > 1:
@@ -101,7 +102,7 @@ class Lookup:
         way: Literal["auto", "ordered", "host"] = "auto",
     ) -> None:
         self._is_list = isinstance(sources, list | tuple)
-        listed = sources if isinstance(sources, list | tuple) else [sources]
+        listed: Any = sources if self._is_list else [sources]
         own = [each if isinstance(each, Source) else Source(each) for each in listed]
         #: The GPU's ordinal.
         self.device: int = _ordinal(device)
@@ -158,7 +159,7 @@ class Lookup:
         call = self._call(ids, count, last, stream)
         begun = self._open().begin(call.stream, call.ids, call.count)
         call.forget_arrays()
-        return Pending(self, call, begun)
+        return Pending(self, call, begun, stream)
 
     def check(self) -> None:
         """Raises the error of a lookup that has failed since the last check.
@@ -216,8 +217,15 @@ class Lookup:
 class Pending:
     """A lookup that has begun. Dropping it cancels the lookup."""
 
-    def __init__(self, lookup: Lookup, call: gpu_arrays.Call, begun: _mneme.GpuPending) -> None:
+    def __init__(
+        self, lookup: Lookup, call: gpu_arrays.Call, begun: _mneme.GpuPending, stream: Any
+    ) -> None:
         self._lookup, self._call, self._begun = lookup, call, begun
+        #: It must outlive the launch that cancels the lookup.
+        self._stream = stream
+
+    def __del__(self) -> None:
+        self._begun.cancel()
 
     def finish(self, out: Any = None, *, dtype: Any = None, stream: Any = None) -> Any:
         """Puts the end of the lookup on the stream, and returns its rows as a call of it does.

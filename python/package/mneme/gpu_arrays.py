@@ -198,7 +198,8 @@ class Call:
             has_inner, lanes = True, (*shape[:-1], length, source.heads)
         outer, inner = (shape[:-1], shape[-1]) if has_inner else (shape, 1)
         stride = _folded(outer, strides[: len(outer)])
-        if 0 not in shape and (stride is None or stride % size or inner > 1 and strides[-1] != size):
+        is_scattered = stride is None or stride % size or (inner > 1 and strides[-1] != size)
+        if is_scattered and 0 not in shape:
             if not (_is_tensor(ids) and self._may_allocate()):
                 raise invalid(f"ids have the strides {strides}: make them contiguous")
             self._copies.append(ids.contiguous())
@@ -223,9 +224,10 @@ class Call:
         if shape != (*lanes, width) or rest:
             raise invalid(f"out has the shape {shape}, and the rows have {(*lanes, width)}")
         axes = len(lanes) - (len(lanes) > 1)
-        outer, inner = _folded(lanes[:axes], strides[:axes]), _folded(lanes[axes:], strides[axes:-1])
+        outer = _folded(lanes[:axes], strides[:axes])
+        inner = _folded(lanes[axes:], strides[axes:-1])
         overlaps = any(count > 1 and not stride for count, stride in zip(shape, strides))
-        is_scattered = outer is None or inner is None or width > 1 and strides[-1] != size
+        is_scattered = outer is None or inner is None or (width > 1 and strides[-1] != size)
         if 0 not in shape and (overlaps or is_scattered):
             raise invalid(f"out has the strides {strides}: make it contiguous")
         if _is_tensor(out):

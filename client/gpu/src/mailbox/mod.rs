@@ -62,7 +62,8 @@ pub(crate) struct Mailbox<W = AtomicU64, const SOURCES: usize = SOURCES_MAX> {
     asked: W,
     finished: W,
     calls_done: W,
-    _padding: [u64; 3],
+    begun: W,
+    _padding: [u64; 2],
     failures: W,
     stalls: W,
     cause: [W; 3],
@@ -104,6 +105,12 @@ impl<W: Word, const SOURCES: usize> Mailbox<W, SOURCES> {
         self.tables[table].replace(version, no_version(switches));
         W::fence(SeqCst);
         self.started.get(Relaxed)
+    }
+
+    /// The number of the last lookup that has begun early and has taken its versions. It may stay
+    /// unfinished for long, but takes none that is offered from now on.
+    pub(crate) fn begun(&self) -> u64 {
+        self.begun.get(Acquire)
     }
 
     /// Whether a lookup has finished, or was replaced, and so reads no memory any more.

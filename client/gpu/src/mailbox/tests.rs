@@ -25,7 +25,8 @@ fn shared(word: u64) -> Arc<Shared> {
         asked: zero(),
         finished: zero(),
         calls_done: zero(),
-        _padding: [0; 3],
+        begun: zero(),
+        _padding: [0; 2],
         failures: zero(),
         stalls: zero(),
         cause: [zero(), zero(), zero()],
@@ -105,6 +106,23 @@ fn a_version_is_released_only_after_the_lookups_that_took_it() {
             switch.join().expect("the client");
         });
     }
+}
+
+/// I-6.
+#[test]
+fn a_lookup_that_had_begun_takes_no_later_version() {
+    loom::model(|| {
+        let host = shared(no_version(0));
+        let kernel = Kernel(host.clone());
+        let gpu = spawn(move || {
+            let word = kernel.enter(1);
+            kernel.0.mailbox.begun.store(1, Release);
+            word
+        });
+        let begun = host.mailbox.begun();
+        host.mailbox.offer(0, 0, VERSION);
+        assert!(gpu.join().expect("the kernel") != VERSION || begun == 0);
+    });
 }
 
 /// I-8.

@@ -130,7 +130,10 @@ impl Follower {
             }
             Err(error) => error,
         };
-        let (name, why) = (&table.spec().name, error.to_string());
+        let (name, why) = match &error {
+            GpuError::Pull { table, error } => (table.clone(), error.to_string()),
+            other => (table.spec().name.clone(), other.to_string()),
+        };
         let is_elsewhere = matches!(&error, GpuError::Pull { error, .. }
             if matches!(error.refusal(), Some(Refusal::Mode { .. })));
         if is_elsewhere || last.is_some() {

@@ -7,9 +7,9 @@ use mneme_client::View;
 use zerocopy::IntoBytes;
 
 use crate::abi::{NO_ROW, Version};
-use crate::device::{Buffer, Device, OwnStream, Registration, release};
+use crate::device::{Buffer, Device, OwnStream, Registration, in_background};
 use crate::error::GpuError;
-use crate::limits::{PIECE_BYTES, TERM, TRIED_SHARDS};
+use crate::limits::{PIECE_BYTES, TERM, TRIED_SHARDS, UNREGISTER_PAUSE};
 use crate::trial;
 
 /// Dropping it calls no function of the driver on the dropping thread.
@@ -25,7 +25,14 @@ pub(crate) struct Registered {
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        release(std::mem::take(&mut self.memory));
+        let (description, registrations) = std::mem::take(&mut self.memory);
+        let _ = in_background(move || {
+            for registration in registrations {
+                drop(registration);
+                std::thread::sleep(UNREGISTER_PAUSE);
+            }
+            drop(description);
+        });
     }
 }
 
@@ -51,8 +58,6 @@ impl Registered {
             let made = unsafe { Registration::new(device, view.clone(), range, true)? };
             Ok::<_, GpuError>(registrations.push_mut(made).address)
         };
-        // Pinned pages keep their rows whatever the node does. Others are checked after each read.
-        let may_change = view.is_leased() || device.report.uses_host_page_tables;
         let mut pieces = vec![0; shards as usize * pieces_per_shard as usize];
         let mut marks = Vec::new();
         for (shard, pieces) in (0..).zip(pieces.chunks_mut(pieces_per_shard as usize)) {
@@ -67,9 +72,11 @@ impl Registered {
                 let bytes = piece_rows.min(rows - row) * stride;
                 *piece = register(first.wrapping_add((row * stride) as usize), bytes)?;
             }
-            if let Some((header, words)) = view.header(shard).filter(|_| may_change) {
-                let address = register(header.cast(), header.len() as u64)?;
-                marks.extend(words.map(|(offset, value)| [address + offset as u64, value]));
+            if let Some(own) = view.marks(shard) {
+                let page = register(own.page.cast(), own.page.len() as u64)?;
+                let words = [Some(own.state), view.is_leased().then_some(own.generation)];
+                let mark = |(offset, [a, b]): (usize, [u64; 2])| [page + offset as u64, a, b];
+                marks.extend(words.into_iter().flatten().map(mark));
             }
         }
 

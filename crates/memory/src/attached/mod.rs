@@ -27,7 +27,7 @@ pub use gather::{BatchKeys, Gathered, UNSETTLED, gather};
 pub use gather::{gather_one, lend};
 
 use crate::device::{SharedDevice, SharedEntry};
-use crate::layout::header::{HeaderError, LayoutKind, RegionHeader, RegionState};
+use crate::layout::header::{HeaderError, HeaderMarks, LayoutKind, RegionHeader, RegionState};
 use crate::layout::plan;
 use crate::system::cache;
 use source::Source;
@@ -196,10 +196,9 @@ impl Attached {
         self.inner.views.current().slot(0, 0)
     }
 
-    /// The header page, and the offsets and values of the words in it that change before a sealed
-    /// region's memory does. A reader that cannot call `is_live`, such as a GPU, compares them.
+    /// What a reader that cannot call `is_live` compares instead.
     #[must_use]
-    pub fn header(&self) -> (*const [u8], [(usize, u64); 2]) {
+    pub fn marks(&self) -> HeaderMarks {
         let views = &self.inner.views;
         views.page().marks(&views.snapshot)
     }

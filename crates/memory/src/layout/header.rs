@@ -372,6 +372,18 @@ impl RegionHeader {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MappedPage(*const u8);
 
+/// The words of a header that change before a sealed region's memory does, for a reader that cannot
+/// run this code, such as a GPU. Each has its offset, and the values with which rows are valid.
+#[derive(Debug, Clone, Copy)]
+pub struct HeaderMarks {
+    /// The header page.
+    pub page: *const [u8],
+    /// The word with the region's state.
+    pub state: (usize, [u64; 2]),
+    /// Only a device uses a header page again, and then with another generation.
+    pub generation: (usize, [u64; 2]),
+}
+
 /// A region's identity and state, from the first cache line of its header page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HeaderSnapshot {
@@ -417,13 +429,16 @@ impl MappedPage {
         }
     }
 
-    /// The page, and the offsets and values that its state and its generation have in `snapshot`.
-    pub(crate) fn marks(self, snapshot: &HeaderSnapshot) -> (*const [u8], [(usize, u64); 2]) {
+    /// The marks of the sealed region in `snapshot`.
+    pub(crate) fn marks(self, snapshot: &HeaderSnapshot) -> HeaderMarks {
         const FIRST: usize = offset_of!(RawHeader, shard);
         let [_, shard, _, generation, _] = snapshot.identity;
-        let state = u64::from(snapshot.state) << 32 | shard;
-        let page = std::ptr::slice_from_raw_parts(self.0, PAGE);
-        (page, [(FIRST, state), (FIRST + 16, generation)])
+        let states = [RegionState::Sealed, RegionState::Draining];
+        HeaderMarks {
+            page: std::ptr::slice_from_raw_parts(self.0, PAGE),
+            state: (FIRST, states.map(|state| (state as u64) << 32 | shard)),
+            generation: (FIRST + 16, [generation; 2]),
+        }
     }
 
     /// Starts to flush the cache line that [`MappedPage::snapshot`] reads.

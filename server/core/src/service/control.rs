@@ -292,6 +292,11 @@ const fn attached_generation(request: &NodeRequest) -> Option<TableGeneration> {
         NodeRequest::Attach { generation, .. }
         | NodeRequest::PoolAttach { generation, .. }
         | NodeRequest::Rdma(RdmaRequest::Attach { generation, .. }) => Some(*generation),
+        NodeRequest::LeaseView {
+            generation,
+            yields: true,
+            ..
+        } => Some(*generation),
         _ => None,
     }
 }
