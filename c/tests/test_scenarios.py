@@ -10,7 +10,7 @@ import signal
 import subprocess
 
 import pytest
-from support import ROOT, shell, BUILT, DIM, KEYS, Cluster
+from support import BUILT, DIM, KEYS, ROOT, Cluster, shell
 
 PATHS = ["local", "tcp", "quic"]
 # Unoptimized code has much larger stack frames.

@@ -22,6 +22,10 @@ from mneme.table import Table, checked_table
 __all__ = ["Lookup", "Pending", "Source"]
 
 
+def __dir__() -> list[str]:
+    return sorted([*__all__, "__doc__"])
+
+
 class Source:
     """One input of a `Lookup`: a table, and how ids become its keys.
 
@@ -54,7 +58,8 @@ class Source:
             if layer is None and len(layers) > 1:
                 raise arrays.invalid(f"a source is one layer: give a layer of {layers}")
             hashed = table._lookup, layers[0] if layer is None else layer
-            table, self._heads = table.table, table._heads
+            self._heads = table._heads
+            table = table.table
         elif layer is not None:
             raise arrays.invalid("layer needs a mneme.engram.Engram in place of the table")
         self._table, self._max_ids = checked_table(table), max_ids

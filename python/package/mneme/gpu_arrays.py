@@ -1,7 +1,7 @@
 """Checks the arrays of a lookup on a GPU, and turns them into addresses and strides.
 
-A wrong address or size would corrupt memory or end the CUDA context, so all come from here. torch is
-used only if the caller has given a tensor.
+A wrong address or size would corrupt memory or end the CUDA context, so all come from here. torch
+is used only if the caller has given a tensor.
 """
 
 from __future__ import annotations
