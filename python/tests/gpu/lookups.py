@@ -9,6 +9,7 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 
 import driver
 import mneme
@@ -20,6 +21,8 @@ from programs import until
 
 IS_SOAK = bool(os.environ.get("MNEME_SOAK"))
 READ_ONLY_REGISTRATION = 113
+#: When a program is taken to hang. A busy host slows the stand-in down tenfold.
+PROGRAM_S = 400
 
 
 def rows_of(seed, count=1000, dim=5):
@@ -80,18 +83,27 @@ def assert_same_bits(found, wanted):
 def run_alone(program, *arguments, profile="", **environment):
     """Calls a function in a new process, for a driver's profile or because it ends the context.
 
-    The arguments pass as their `repr`. Returns what the process has written to stderr.
+    The arguments pass as their `repr`. Returns what the process has printed.
     """
     if profile and not driver.is_stand_in():
         pytest.skip("it needs the stand-in driver")
     line = f"import {program.__module__} as m; m.{program.__name__}(*{arguments!r})"
     environment |= {"MNEME_CUDA_PROFILE": profile, "PYTHONPATH": os.pathsep.join(sys.path)}
     command = [sys.executable, "-X", "faulthandler", "-c", line]
-    ended = subprocess.run(
-        command, env=os.environ | environment, capture_output=True, text=True, timeout=150
-    )
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    return ended.stderr
+    # A file instead of a pipe, which the servers of a program that has crashed would keep open.
+    with tempfile.TemporaryFile("w+") as log:
+        options = {"stdout": log, "stderr": log, "start_new_session": True}
+        with subprocess.Popen(command, env=os.environ | environment, **options) as process:
+            try:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(PROGRAM_S)
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+        log.seek(0)
+        said = log.read()
+    assert process.returncode == 0, said
+    return said
 
 
 def begin_program(config, name, **options):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import contextlib
 import os
 import sys
@@ -84,16 +85,30 @@ def test_a_drop_does_not_wait_for_an_open_lookup(cluster, name, stream):
             lookup.check()
 
 
-def test_a_drain_ends_and_the_lookup_follows_the_rows(stream):
-    with mneme.dev(nodes=2, memory="dram:256MiB", deadline=30) as client:
+def drains():
+    driver.use_device()
+    stream, ids, out = driver.Stream(), Array([1]), Array.garbage((1, 5))
+    with mneme.dev(nodes=2, memory="dram:256MiB", deadline=60) as client:
         table = sealed(client, "t", ROWS, shards=1)
         with table.view():
             node = table.views()[0]["node"]
-        with opened(table) as lookup:
-            client.cluster.drain(node, wait=True)
+        with opened(table) as lookup, concurrent.futures.ThreadPoolExecutor() as pool:
+            with stream.capture() as graph:
+                lookup(ids, out, stream=stream)
+            drained = pool.submit(client.cluster.drain, node, wait=True)
+            while not drained.done():
+                graph.run()
+                assert_same_bits(out.read(), ROWS[[1]])
+            drained.result()
             await_way(lookup)
             assert node not in [view["node"] for view in table.views()]
             assert_same_bits(look_up(lookup, stream, [1], 5), ROWS[[1]])
+            lookup.check()
+
+
+@pytest.mark.parametrize("profile", ["", "page-tables"])
+def test_a_drain_ends_under_replays_and_fails_none(profile):
+    run_alone(drains, profile=profile)
 
 
 @pytest.mark.parametrize("way", ["auto", "ordered"])

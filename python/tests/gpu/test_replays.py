@@ -17,7 +17,7 @@ import mneme
 import numpy as np
 import pytest
 from driver import Array
-from lookups import IS_SOAK, frozen_client, opened, run_alone, sealed
+from lookups import IS_SOAK, fastest_way, frozen_client, opened, run_alone, sealed
 from nodes import Nodes
 from programs import until
 
@@ -190,6 +190,5 @@ if IS_SOAK:
 
 @pytest.mark.parametrize(("profile", "way", "replicas", "path"), CASES)
 def test_each_replay_gives_one_version_or_sets_the_status(stream, profile, way, replicas, path):
-    if way == "direct" and not driver.attribute(113):
-        way = "ordered"
+    way = fastest_way() if way == "direct" else way
     run_alone(replay_through_everything, way, replicas, path, profile=profile)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import concurrent.futures
+import threading
 
 import driver
 import mneme
 import numpy as np
 import pytest
 from driver import Array
-from lookups import assert_same_bits, look_up, opened, publish, rows_of, sealed
+from lookups import assert_same_bits, await_way, look_up, opened, publish, rows_of, sealed
 from programs import until
 
 ROWS = rows_of(1)
@@ -70,6 +71,9 @@ def test_a_finish_after_two_publishes_gives_the_rows_of_its_begin(table, cluster
         until(lambda: list(lookup.ways) != ["ordered"] or lookup.stats()["pulls"])
         for seed in 2, 3:
             publish(cluster, table.name, rows_of(seed))
+            await_way(lookup, way)
+        # The version between the two is not held.
+        until(lambda: len({view["generation"] for view in table.views()}) <= 2, 20)
         pending.finish(out, stream=stream)
         stream.wait()
         lookup.check()
@@ -145,6 +149,43 @@ def test_a_new_version_is_registered_during_a_capture(table, cluster, stream):
             until(lambda: lookup.ways == ways)
         graph.run()
     assert_same_bits(out.read(), rows_of(2)[[8, 9]])
+
+
+def test_another_thread_may_wait_for_the_device_during_registrations(table, cluster, stream):
+    """A capture in the background would make that wait fail."""
+
+    def synchronize():
+        driver.use_device()
+        while not has_ended.wait(0.0001):
+            driver.call("cuCtxSynchronize")
+
+    has_ended = threading.Event()
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        waits = pool.submit(synchronize)
+        try:
+            for seed in 2, 3, 4:
+                with opened(table) as lookup:
+                    publish(cluster, table.name, rows_of(seed))
+                    await_way(lookup)
+        finally:
+            has_ended.set()
+    assert waits.result() is None
+
+
+@on_stream
+def test_both_parts_of_a_lookup_are_captured_or_neither(table, stream, way):
+    ids, out = Array([8]), Array.garbage((1, 5))
+    with opened(table, way=way) as lookup:
+        pending = lookup.begin(ids, stream=stream)
+        with stream.capture(), pytest.raises(mneme.InvalidError):
+            pending.finish(out, stream=stream)
+        pending.cancel()
+        with stream.capture():
+            pending = lookup.begin(ids, stream=stream)
+        with pytest.raises(mneme.InvalidError):
+            pending.finish(out, stream=stream)
+        pending.cancel()
+        assert_same_bits(look_up(lookup, stream, [3], 5), ROWS[[3]])
 
 
 def test_the_way_of_the_host_refuses_a_capture(table, stream):
