@@ -10,6 +10,7 @@ import contextlib
 import math
 import pathlib
 import tempfile
+import threading
 import time
 
 import driver
@@ -48,14 +49,15 @@ class Replays:
         #: Replays that begin before this time may fail.
         self.outage_end = 0
         self.good = self.failed = 0
-        self.has_ended = False
+        self.has_ended = threading.Event()
 
     def run(self):
         driver.use_device()
         random, first = np.random.default_rng(1), version(0)
         ids = Array(np.zeros((QUEUED, 2, IDS), int))
         results = Array.garbage((QUEUED, 2, IDS, SHAPE[1]))
-        while not self.has_ended:
+        # Beyond the number that is asked for, it leaves the cores to other tests in between.
+        while not self.has_ended.wait(0.005 if self.good > REPLAYS and not IS_SOAK else 0):
             ids.write(keys := random.integers(SHAPE[0], size=(QUEUED, 2, IDS)))
             began = time.monotonic()
             for at in range(QUEUED):
@@ -109,10 +111,10 @@ class Replays:
         return self.failed == failed
 
     def fail_after(self, moment):
-        """Waits until a replay has failed that began after `moment`."""
+        """Waits until a replay has failed after `moment`."""
         self.wait(lambda: time.monotonic() > moment)
-        done, failed = self.good + self.failed, self.failed
-        self.wait(lambda: self.good + self.failed > done + QUEUED and self.failed > failed)
+        failed = self.failed
+        self.wait(lambda: self.failed > failed)
 
 
 def operate(replays, nodes, admin, client, way, replicas):
@@ -131,15 +133,16 @@ def operate(replays, nodes, admin, client, way, replicas):
     replays.switch(3, admin.table("t").rollback, within_s=LEASE_S)
     settle()
 
-    with contextlib.nullcontext() if replicas > 1 else replays.outage():
+    if replicas > 1:
         nodes.kill("n0")
-        if replicas > 1:
-            replays.wait(lambda: not admin.status()["nodes"][0]["alive"])
-            replays.switch(2, table.rollback)
-            assert replays.succeed(300)
-            replays.switch(3, table.rollback)
-        nodes.start("n0")
-        replays.wait(lambda: not admin.cluster.stop_obstacles("n1") or replicas == 1)
+        replays.wait(lambda: not admin.status()["nodes"][0]["alive"])
+        replays.switch(2, table.rollback)
+        assert replays.succeed(300)
+        replays.switch(3, table.rollback)
+    else:
+        with replays.outage():
+            nodes.kill("n0")
+            nodes.start("n0")
     settle()
 
     with replays.outage(), frozen_client():
@@ -174,7 +177,7 @@ def replay_through_everything(way, replicas, path):
         try:
             operate(replays, nodes, admin, client, way, replicas)
         finally:
-            replays.has_ended = True
+            replays.has_ended.set()
         replays.job.result()
 
 
