@@ -31,7 +31,7 @@ class Graph:
     """
 
     def capture(self, ids: torch.Tensor, forward: Callable[[torch.Tensor], Any]) -> Any:
-        """Returns the host's waits and mneme's launches. A step that waits is not captured."""
+        """Returns the host's waits and mneme's launches. A step without any is not captured."""
         driver = ctypes.CDLL("libcuda.so.1")
         self.ids, self.graph = torch.zeros_like(ids, device="cuda"), torch.cuda.CUDAGraph()
         forward(self.ids)
@@ -40,7 +40,7 @@ class Graph:
         with stand_in_gpus.counting() as counted:
             forward(self.ids)
         launches = driver.standin_count(b"launches") - launches
-        if counted.waits:
+        if not launches:
             self.graph = SimpleNamespace(replay=lambda: setattr(self, "rows", forward(self.ids)))
         else:
             with mock.patch("torch.cuda.is_available"), torch.cuda.graph(self.graph):

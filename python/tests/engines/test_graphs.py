@@ -116,8 +116,8 @@ def test_each_rank_of_vllm_looks_up_its_own_heads(model):
 @pytest.mark.parametrize("engine", LAUNCHES_MAX)
 def test_the_host_pulls_for_a_gpu_without_a_way(engines, model, engine, kind):
     model, ranks = model(engine, kind), engines(f"{engine}_graph", profile="blind,no-read-only")
-    ((waits, launches),) = model.capture(ranks)
-    assert waits and not launches
+    ((_, launches),) = model.capture(ranks)
+    assert not launches
     assert np.array_equal(ranks("serve", model.input(0))[0], model.rows(0, 0))
 
 

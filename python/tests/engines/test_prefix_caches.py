@@ -7,6 +7,7 @@ import time
 from contextlib import ExitStack
 
 import mneme
+import numpy as np
 import pytest
 from ranks import Ranks
 
@@ -57,6 +58,7 @@ def engines(cluster):
 @pytest.fixture
 def publish(cluster, name):
     source = cluster.create_table(f"{name}-source", "dense", 4, "u8", rows=8, shards=1)
+    source.push([3], np.ones((1, 4), np.uint8), mode="assign")  # for an erasure to find
     publish = functools.partial(cluster.publish, source=source)
     publish(name)
     return publish
