@@ -106,11 +106,7 @@ pub fn store(rules: &TableRules, shard: u32, pool: &Arc<Pool>) -> MutableWriter 
         },
         None => MutableKind::Hashed,
     };
-    let mut words = Vec::new();
-    let fill = |local, row: &mut [u8], state: &mut [u8]| {
-        let layout = rules.dense.as_ref().expect("dense");
-        rules.fresh(layout.row_of(shard, local), row, state, &mut words);
-    };
+    let fill = rules.fresh_rows(shard);
     let spec = MutableSpec {
         cluster: ClusterId(1),
         shard: rules.shard_id(shard),

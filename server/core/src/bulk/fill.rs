@@ -18,13 +18,9 @@ pub fn new_store(
     shard: ShardIndex,
     progress: &AtomicU64,
 ) -> Result<MutableWriter, PoolError> {
-    let mut words = Vec::new();
+    let mut fresh = rules.fresh_rows(shard.0);
     let fill = |local: u64, row: &mut [u8], state: &mut [u8]| {
-        let layout = rules
-            .dense
-            .as_ref()
-            .expect("only a dense shard's rows are filled");
-        rules.fresh(layout.row_of(shard.0, local), row, state, &mut words);
+        fresh(local, row, state);
         if local.is_multiple_of(PROGRESS_ROWS) {
             progress.fetch_add(1, Ordering::Relaxed);
             mneme_host::progress::note();

@@ -16,7 +16,7 @@ use mneme_proto::mix64::mix64;
 use mneme_proto::schema::Initializer;
 use mneme_proto::table_options::RowSeed;
 
-use super::quantile::quantile;
+use super::quantile::{BLOCK, to_quantiles};
 
 /// 2^64 divided by the golden ratio, made odd: the increment of a Weyl sequence.
 const WEYL: u64 = 0x9E37_79B9_7F4A_7C15;
@@ -36,39 +36,60 @@ impl RowInit {
         Self { init, stem }
     }
 
-    /// Writes the initial values of `key`'s row, before they are rounded to the planes' dtypes.
-    pub fn fill(&self, key: u64, values: &mut [f32]) {
-        let stream = mix64(self.stem ^ key.wrapping_add(WEYL));
-        for (lane, value) in values.iter_mut().enumerate() {
-            *value = self.value(stream, lane as u64);
-        }
-    }
-
-    fn value(&self, stream: u64, lane: u64) -> f32 {
+    /// Writes the initial values of the rows of `keys`, before they are rounded to the planes'
+    /// dtypes. Narrow normal rows are made faster together than one by one.
+    pub fn fill(&self, keys: &[u64], values: &mut [f32]) {
+        let dim = values.len() / keys.len();
+        let stream = |key: u64| mix64(self.stem ^ key.wrapping_add(WEYL));
         match self.init {
-            Initializer::Zeros => 0.0,
-            Initializer::Constant(value) => value,
+            Initializer::Zeros => values.fill(0.0),
+            Initializer::Constant(value) => values.fill(value),
             Initializer::Uniform { low, high } => {
-                let a = f64::from(low);
-                let b = f64::from(high);
-                let value = (a + (b - a) * unit(stream, lane)) as f32;
-                // Rounding to f32 may reach the bound, which is not part of the interval.
-                if value < high {
-                    value
-                } else {
-                    high.next_down()
+                let (a, b) = (f64::from(low), f64::from(high));
+                for (&key, row) in keys.iter().zip(values.chunks_exact_mut(dim)) {
+                    let stream = stream(key);
+                    for (lane, value) in row.iter_mut().enumerate() {
+                        let drawn = (a + (b - a) * unit(stream, lane)) as f32;
+                        // Rounding to f32 may reach the bound, which is not part of the interval.
+                        *value = if drawn < high {
+                            drawn
+                        } else {
+                            high.next_down()
+                        };
+                    }
                 }
             }
             Initializer::Normal { mean, std } => {
-                (f64::from(mean) + f64::from(std) * quantile(unit(stream, lane))) as f32
+                let mut block = [0.0; BLOCK];
+                let (mut row, mut lane) = (0, 0);
+                for values in values.chunks_mut(BLOCK) {
+                    let block = &mut block[..values.len()];
+                    let mut rest = &mut *block;
+                    while let Some(part) = rest.split_off_mut(..rest.len().min(dim - lane))
+                        && !part.is_empty()
+                    {
+                        let stream = stream(keys[row]);
+                        for (lane, p) in (lane..).zip(&mut *part) {
+                            *p = unit(stream, lane);
+                        }
+                        lane += part.len();
+                        if lane == dim {
+                            (row, lane) = (row + 1, 0);
+                        }
+                    }
+                    to_quantiles(block);
+                    for (value, quantile) in values.iter_mut().zip(block) {
+                        *value = (f64::from(mean) + f64::from(std) * *quantile) as f32;
+                    }
+                }
             }
         }
     }
 }
 
 /// A number in (0, 1), never either bound.
-fn unit(stream: u64, lane: u64) -> f64 {
-    let word = mix64(stream.wrapping_add(lane.wrapping_add(1).wrapping_mul(WEYL)));
+fn unit(stream: u64, lane: usize) -> f64 {
+    let word = mix64(stream.wrapping_add((lane as u64 + 1).wrapping_mul(WEYL)));
     ((word >> 11) as f64 + 0.5) * (1.0 / (1u64 << 53) as f64)
 }
 
@@ -78,12 +99,8 @@ mod tests {
 
     fn rows(init: Initializer, seed: u64, salt: u64, keys: u64, dim: u32) -> Vec<f32> {
         let init = RowInit::new(init, RowSeed { seed, salt });
-        let mut row = vec![0.0; dim as usize];
-        let mut values = Vec::new();
-        for key in 0..keys {
-            init.fill(key, &mut row);
-            values.extend_from_slice(&row);
-        }
+        let mut values = vec![0.0; keys as usize * dim as usize];
+        init.fill(&Vec::from_iter(0..keys), &mut values);
         values
     }
 
@@ -118,6 +135,27 @@ mod tests {
     }
     const PINNED_UNIFORM: [u32; 4] = [0x3C7D_D95A, 0xBCF0_1FAC, 0xBC32_5A8A, 0xBC32_1D23];
     const PINNED_NORMAL: [u32; 4] = [0x3ECC_2060, 0xBF51_3A2D, 0xBE8D_7D17, 0xBE8D_4B1F];
+
+    /// The sum is that of release 0.7.0, which made each value on its own.
+    #[test]
+    fn normal_rows_have_the_same_bits_alone_and_together() {
+        let normal = Initializer::Normal {
+            mean: 0.1,
+            std: 0.02,
+        };
+        let init = RowInit::new(normal, RowSeed { seed: 3, salt: 4 });
+        let mut sum = 0u64;
+        for dim in [1, 17, 64, 256, 700] {
+            let together = rows(normal, 3, 4, 200, dim);
+            let mut alone = vec![0.0; dim as usize];
+            for (key, row) in (0..).zip(together.chunks(alone.len())) {
+                init.fill(&[key], &mut alone);
+                assert_eq!(alone, row);
+            }
+            sum = (together.iter()).fold(sum, |sum, value| mix64(sum ^ u64::from(value.to_bits())));
+        }
+        assert_eq!(sum, 0x0118_24FB_E000_549D);
+    }
 
     #[test]
     fn a_uniform_interval_of_one_step_stays_below_its_bound() {

@@ -5,43 +5,73 @@
 // The coefficients keep all printed digits, so that they can be compared with the paper.
 #![allow(clippy::excessive_precision)]
 
+use fearless_simd::{Level, dispatch};
+
+/// The most probabilities in one call of [`to_quantiles`].
+pub(super) const BLOCK: usize = 256;
+
 /// Natural logarithm of a positive normal number from the four operations alone:
 /// `ln(m 2^e) = e ln 2 + 2 atanh((m - 1) / (m + 1))`, m in [0.7, 1.42), to about 1e-16.
+#[inline(always)]
 fn ln(x: f64) -> f64 {
     let bits = x.to_bits();
-    let mut exponent = (bits >> 52) as i64 - 1023;
-    let mut m = f64::from_bits(bits & ((1 << 52) - 1) | 1023 << 52);
-    if m > std::f64::consts::SQRT_2 {
-        m *= 0.5;
-        exponent += 1;
-    }
+    let m = f64::from_bits(bits & ((1 << 52) - 1) | 1023 << 52);
+    let is_high = m > std::f64::consts::SQRT_2;
+    let exponent = (bits >> 52) as i32 - 1023 + i32::from(is_high);
+    let m = if is_high { m * 0.5 } else { m };
     let s = (m - 1.0) / (m + 1.0);
     let square = s * s;
-    let series = (0..=12)
+    let series = (0..13)
         .rev()
         .fold(0.0, |sum, k| sum * square + 1.0 / f64::from(2 * k + 1));
-    exponent as f64 * std::f64::consts::LN_2 + 2.0 * s * series
+    f64::from(exponent) * std::f64::consts::LN_2 + 2.0 * s * series
 }
 
+#[inline(always)]
 fn polynomial(coefficients: &[f64; 8], x: f64) -> f64 {
     coefficients.iter().rev().fold(0.0, |sum, c| sum * x + c)
 }
 
-/// The standard normal quantile of `p` in (0, 1): AS 241, PPND16.
-pub(super) fn quantile(p: f64) -> f64 {
-    let q = p - 0.5;
-    if q.abs() <= 0.425 {
-        let r = 0.180_625 - q * q;
-        return q * polynomial(&CENTRE_A, r) / polynomial(&CENTRE_B, r);
+/// Replaces up to [`BLOCK`] probabilities in (0, 1) by their standard normal quantiles: AS 241,
+/// PPND16. Each of its cases is a pass without branches, which the compiler vectorizes.
+pub(super) fn to_quantiles(values: &mut [f64]) {
+    dispatch!(Level::new(), _ => in_passes(values));
+}
+
+#[inline(always)]
+fn in_passes(values: &mut [f64]) {
+    assert!(values.len() <= BLOCK);
+    let (mut places, mut tails, mut roots) = ([0u8; BLOCK], [0.0; BLOCK], [0.0; BLOCK]);
+    // 15 % of the values lie in a tail. A branch on that would often be mispredicted.
+    let mut count = 0;
+    for (place, &p) in values.iter().enumerate() {
+        (places[count % BLOCK], tails[count % BLOCK]) = (place as u8, p);
+        count += usize::from((p - 0.5).abs() > 0.425);
     }
-    let tail = if q < 0.0 { p } else { 1.0 - p };
-    let r = (-ln(tail)).sqrt();
-    let size = if r <= 5.0 {
-        polynomial(&NEAR_C, r - 1.6) / polynomial(&NEAR_D, r - 1.6)
-    } else {
-        polynomial(&FAR_E, r - 5.0) / polynomial(&FAR_F, r - 5.0)
-    };
-    if q < 0.0 { -size } else { size }
+    for value in &mut *values {
+        let q = *value - 0.5;
+        let r = 0.180_625 - q * q;
+        *value = q * polynomial(&CENTRE_A, r) / polynomial(&CENTRE_B, r);
+    }
+    for (tail, root) in tails[..count].iter_mut().zip(&mut roots) {
+        let p = *tail;
+        *root = (-ln(if p < 0.5 { p } else { 1.0 - p })).sqrt();
+        let r = *root - 1.6;
+        *tail = (polynomial(&NEAR_C, r) / polynomial(&NEAR_D, r)).copysign(p - 0.5);
+    }
+    for ((&place, &near), &root) in places[..count].iter().zip(&tails).zip(&roots) {
+        values[usize::from(place)] = if root <= 5.0 {
+            near
+        } else {
+            far(root).copysign(near)
+        };
+    }
+}
+
+/// The size of a quantile whose tail has a probability below 1.4e-11.
+#[cold]
+fn far(root: f64) -> f64 {
+    polynomial(&FAR_E, root - 5.0) / polynomial(&FAR_F, root - 5.0)
 }
 
 // Coefficients as printed in the paper, lowest power first.
@@ -119,8 +149,12 @@ mod tests {
             (0.001, -3.090_232_306_167_813_3),
             (1e-12, -7.034_483_825_301_131),
             (0.08, -1.405_071_560_309_632_6),
+            (0.5f64.powi(54), -8.292_361_075_813_595),
+            (1.0 - 0.5f64.powi(53), 8.209_536_151_601_386),
         ] {
-            let got = quantile(p);
+            let mut block = [0.3, p, 0.99];
+            to_quantiles(&mut block);
+            let got = block[1];
             assert!(
                 (got - want).abs() <= 1e-14 * f64::max(1.0, want.abs()),
                 "{p}: {got} {want}"

@@ -192,7 +192,39 @@ impl TableRules {
         }
         words.resize(self.dim + self.state_bytes / 4, 0.0);
         let (values, made) = words.split_at_mut(self.dim);
-        self.init.fill(key, values);
+        self.init.fill(&[key], values);
+        self.store_fresh(values, row, state, made);
+    }
+
+    /// Returns what writes the initial row and state at a local key of a dense shard. It makes the
+    /// values of a block of neighbours at once, so it is fast for keys in order.
+    pub fn fresh_rows(&self, shard: u32) -> impl FnMut(u64, &mut [u8], &mut [u8]) {
+        const BLOCK_VALUES: usize = 2048;
+        let rows = (BLOCK_VALUES / self.dim).max(1) as u64;
+        let (mut keys, mut values, mut made) = (Vec::new(), Vec::new(), Vec::new());
+        let mut unused = 0..0;
+        move |local, row, state| {
+            if self.cache.is_some() {
+                return row.copy_from_slice(&self.default_row);
+            }
+            if !unused.contains(&local) {
+                let layout = self.dense.expect("only a dense shard's rows are filled");
+                unused = local..(local + rows).min(layout.rows_of_shard(shard));
+                keys.clear();
+                keys.extend(unused.clone().map(|local| layout.row_of(shard, local)));
+                values.resize(keys.len() * self.dim, 0.0);
+                made.resize(self.state_bytes / 4, 0.0);
+                self.init.fill(&keys, &mut values);
+            }
+            let start = values.len() - (unused.end - local) as usize * self.dim;
+            unused.start = local + 1;
+            self.store_fresh(&mut values[start..][..self.dim], row, state, &mut made);
+        }
+    }
+
+    /// Stores initial `values` as a row, with the state that belongs to them. `made` is scratch
+    /// space of the state's size.
+    fn store_fresh(&self, values: &mut [f32], row: &mut [u8], state: &mut [u8], made: &mut [f32]) {
         self.schema.narrow_row(values, row);
         let (own, master) = made.split_at_mut(self.optimizer_words());
         if let Some(narrow) = &self.narrow {

@@ -287,7 +287,7 @@ fn new_rows_come_from_the_initializer() {
     t.push(PushMode::Add, &[3], &[0.0; 3]);
     for key in [1, 2, 3] {
         let mut row = vec![0.0; 3];
-        t.rules.init.fill(key, &mut row);
+        t.rules.init.fill(&[key], &mut row);
         assert_eq!(t.row(key), row);
     }
     let (last, rows) = (t.shard.last(), t.shard.rows().all().clone());
