@@ -52,18 +52,22 @@ class Call(NamedTuple):
     tables: int
     rows: int
     deadline_us: int = 0
+    #: The name of its case, where the other fields do not make it.
+    name: str = ""
 
     def batch_calls(self, path: str) -> int:
         """Enough calls to outweigh the timers that expire between two batches."""
         if self in OF_TORCH:
             return 4
+        if self in WITH_ARGUMENTS + ARGUMENTS_IN_PLACE:
+            return 32
         rows = self.tables * self.rows
         calls = 128 if rows == 1 else 32 if rows < 1000 else 16
         return 4 * calls if path == "local" else calls
 
     def __str__(self) -> str:
         width = " of 32 f32" if self.prefix == "dense" else ""
-        return f"{self.verb} {self.tables} x {self.rows}, {self.prefix}{width}"
+        return self.name or f"{self.verb} {self.tables} x {self.rows}, {self.prefix}{width}"
 
 
 # By the name of a case, or of a function.
@@ -91,6 +95,20 @@ REPLICATED = Call("pull", "replicated", 26, 1)
 EXPIRED = Call("expired", "sealed", 26, 1, deadline_us=1)
 IN_FLIGHT = Call("expired in flight", "sealed", 26, 1, deadline_us=100_000)
 OF_PYTHON = [Call(verb, "sealed", tables, 1) for verb in ("pull", "await") for tables in (1, 26)]
+# counts_arguments.py makes the tables of these two lists. A prefix is a form of arguments.
+WITH_ARGUMENTS = [
+    Call("pull", "arrays", 26, 64, name="pull 26 x 64"),
+    Call("sums", "arrays", 26, 64, name="sums 26 x 16 x 4"),
+    Call("push", "handles", 26, 1, name="push 26 x 1, by handle"),
+    Call("push", "names", 26, 1, name="push 26 x 1, by name"),
+]
+ARGUMENTS_IN_PLACE = [
+    Call("pull", "arrays", 26, 1),
+    Call("pull", "tensors", 26, 1),
+    Call("pull", "array", 1, 1024),
+    Call("pull", "strings", 1, 1024),
+    Call("pull", "list", 1, 1024, name="pull 1 x 1024, list of large ints"),
+]
 # counts_torch.py makes their tables.
 OF_TORCH = [
     Call("step", "collection", 26, 128),
@@ -103,9 +121,12 @@ SIDES = {
     "C": [*PUSHES, *PULLS, REPLICATED, EXPIRED, IN_FLIGHT],
     "C in place": PULLS,
     "C to 4 nodes": FAN_OUT,
-    "Python": OF_PYTHON,
+    "Python": OF_PYTHON + WITH_ARGUMENTS,
+    "Python in place": ARGUMENTS_IN_PLACE,
     "torch": OF_TORCH,
 }
+# The sides that run in torch's interpreter. They read in place.
+WITH_TORCH = "Python in place", "torch"
 CASES = [f"{side}: {call}" for side, calls in SIDES.items() for call in calls]
 # For each program, a case that allocates. It shows that a zero in another case is a true one.
 ALLOCATING = {
@@ -230,7 +251,7 @@ class Callgrind:
 
 
 class Caller:
-    """counts_caller.c, counts_caller.py or counts_torch.py, on one path to a cluster."""
+    """counts_caller.c or a Python program like it, on one path to a cluster."""
 
     def __init__(
         self,
@@ -455,7 +476,7 @@ def measure(build: Build, spare_archive: Path, cases: Collection[str]) -> Batche
                 return {}
             with ExitStack() as own:
                 client = Callgrind(own, work)
-                path = "local" if side in ("C in place", "torch") else "tcp"
+                path = "local" if side in ("C in place", *WITH_TORCH) else "tcp"
                 caller = Caller(own, program, of.config, path, client.start)
                 return count(side, calls, cases, caller, client, of.node)
 
@@ -475,12 +496,17 @@ def measure(build: Build, spare_archive: Path, cases: Collection[str]) -> Batche
             batches |= count_client("C in place", PULLS, c, one_node)
         if "C to 4 nodes" in sides:
             batches |= count_client("C to 4 nodes", FAN_OUT, c, cluster(4, FAN_OUT))
-        if sides & {"Python", "torch"}:
+        if sides & {"Python", *WITH_TORCH}:
             shutil.copytree(build.package, work / "site", ignore=shutil.ignore_patterns("*.so"))
             (work / "site/mneme/_mneme.abi3.so").symlink_to(build.module)
         if "Python" in sides:
             python = ["python3", shutil.copy(HERE / "counts_caller.py", work / "site")]
             batches |= count_client("Python", OF_PYTHON, python, one_node)
+        for side, calls in ("Python", WITH_ARGUMENTS), ("Python in place", ARGUMENTS_IN_PLACE):
+            if has_any(side, calls):
+                script = shutil.copy(HERE / "counts_arguments.py", work / "site")
+                interpreter = needs.torch_python() if side in WITH_TORCH else "python3"
+                batches |= count_client(side, calls, [interpreter, script], cluster(1, []))
         if "torch" in sides:
             trainer = [needs.torch_python(), shutil.copy(HERE / "counts_torch.py", work / "site")]
             empty = cluster(1, [])
@@ -526,7 +552,7 @@ def toolchain(build: Build, cases: Collection[str]) -> dict[str, str]:
         "libc": " ".join(platform.libc_ver()),
         "Python": subprocess.check_output(["python3", "-c", script], text=True).strip(),
     }
-    if "torch" in map(program_of, cases):
+    if any(case.startswith(WITH_TORCH) for case in cases):
         script = "import sys, torch; print(torch.__version__, 'on 3.%d' % sys.version_info[1])"
         command = [needs.torch_python(), "-c", script]
         tools["torch"] = subprocess.check_output(command, text=True).strip()
@@ -567,7 +593,8 @@ def compare(before: Results, now: Results, with_instructions: bool = True) -> It
 
 
 def without(client: str, results: Results) -> Results:
-    return {name: counts for name, counts in results.items() if not name.startswith(client)}
+    sides = WITH_TORCH if client == "torch" else client
+    return {name: counts for name, counts in results.items() if not name.startswith(sides)}
 
 
 def compare_with_saved(saved: Any, tools: dict[str, str], now: Results) -> list[str]:
@@ -620,14 +647,14 @@ def run(options: harness.Options) -> None:
     other = Build(options.before) if options.before else None
     needs.valgrind()
     needs.numpy()
-    if "torch" in map(program_of, cases):
+    if any(case.startswith(WITH_TORCH) for case in cases):
         try:
             needs.torch_python()
         except needs.Unavailable as error:
             if options.save or options.only is not None:
                 raise
             print(f"SKIP torch's calls: {error}")
-            cases = [case for case in cases if program_of(case) != "torch"]
+            cases = [case for case in cases if not case.startswith(WITH_TORCH)]
     build, code_kib = prepare(options, cases)
     saved = json.loads(SAVED.read_text())
     if code_kib:

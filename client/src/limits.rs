@@ -241,6 +241,10 @@ pub(crate) const PUSHES_APART_FOR: Duration = Duration::from_millis(100);
 /// they let the node overlap reading and sending.
 pub const FRAME_ROWS_BYTES: usize = 1 << 20;
 
+/// Nodes add up the bags of a pull only if that saves about this many bytes. Such a pull has frames
+/// of its own, which cost more than fewer bytes do in the frames that tables share.
+pub(crate) const SUMS_SAVE_BYTES_MIN: usize = 16 << 10;
+
 /// The most bytes of rows that nodes add up for one round of a pull of sums. A bag with more is
 /// added up by the client.
 pub(crate) const SUMMED_FRAME_BYTES: usize = 4 << 20;

@@ -15,13 +15,13 @@ use mneme_client::Status;
 use mneme_net::rdma::Memory;
 use numpy::npyffi::{NPY_TYPES, PY_ARRAY_API, npy_intp};
 use numpy::{PyArrayDescr, PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
+use pyo3::PyTypeInfo;
 use pyo3::prelude::*;
-use pyo3::types::{PyList, PyWeakrefReference};
-use pyo3::{PyTypeInfo, ffi};
+use pyo3::types::PyWeakrefReference;
 use zerocopy::FromBytes;
 
 use crate::errors;
-use crate::limits::{KEY_AXES_MAX, KEY_COPY_BYTES};
+use crate::limits::KEY_AXES_MAX;
 
 /// The shape of an array of keys, with room for the axis that rows add.
 #[derive(Debug, Clone, Copy)]
@@ -49,6 +49,12 @@ impl Shape {
         shape.axes = sizes.len();
         shape.sizes[..sizes.len()].copy_from_slice(sizes);
         Ok(shape)
+    }
+
+    /// Makes this the shape of a list.
+    #[inline(always)]
+    pub const fn set_list(&mut self, count: usize) {
+        (self.sizes[0], self.axes) = (count, 1);
     }
 
     /// The shape of the keys' rows. It has one more axis, unless `dim` is `None` because a row is a
@@ -186,16 +192,10 @@ impl<'py> Plain<'py> {
     }
 }
 
-/// Whether an array's elements are of one of these types, in the machine's byte order.
-fn is_native(array: &Bound<'_, PyUntypedArray>, types: &[NPY_TYPES]) -> bool {
-    let dtype = array.dtype();
-    let native = dtype.is_native_byteorder().unwrap_or(true);
-    native && types.iter().any(|&t| t as c_int == dtype.num())
-}
-
 /// Whether a dtype is f32 in the machine's byte order.
 pub fn is_f32(array: &Bound<'_, PyUntypedArray>) -> bool {
-    is_native(array, &[NPY_TYPES::NPY_FLOAT])
+    let dtype = array.dtype();
+    dtype.num() == NPY_TYPES::NPY_FLOAT as c_int && dtype.is_native_byteorder() != Some(false)
 }
 
 /// Whether an array may be written.
@@ -203,108 +203,6 @@ pub fn is_writeable(array: &Bound<'_, PyUntypedArray>) -> bool {
     // SAFETY: the pointer is that of a live array object.
     let flags = unsafe { (*array.as_array_ptr()).fields.flags };
     flags & numpy::npyffi::NPY_ARRAY_WRITEABLE != 0
-}
-
-/// Appends the caller's keys to `to` and returns their shape. Arrays of 64-bit and 32-bit integers
-/// and lists of plain ints are read here. `mneme.arrays` converts anything else to such an array,
-/// or raises an error.
-///
-/// # Errors
-/// `TypeError`, `OverflowError`, `InvalidError`.
-pub fn read_keys(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>) -> PyResult<Shape> {
-    let mut shape = Shape::NONE;
-    append_keys(keys, to, &mut shape).map(|()| shape)
-}
-
-/// Like [`read_keys`], but sets `shape`, which saves copies of it in a call of many tables.
-#[inline(always)]
-pub fn append_keys(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>, shape: &mut Shape) -> PyResult<()> {
-    if let Ok(list) = keys.cast_exact::<PyList>() {
-        let before = to.len();
-        errors::check_room(keys.py(), before + list.len(), KEY_COPY_BYTES)?;
-        if copy_list(list, to) {
-            shape.sizes[0] = to.len() - before;
-            shape.axes = 1;
-            return Ok(());
-        }
-        to.truncate(before);
-    }
-    *shape = read_array(keys, to)?;
-    Ok(())
-}
-
-fn read_array(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>) -> PyResult<Shape> {
-    let py = keys.py();
-    if let Ok(array) = keys.cast::<PyUntypedArray>()
-        && copy_keys(array, to)?
-    {
-        return Shape::of_keys(py, array.shape());
-    }
-    let made = crate::callbacks::call(py, "mneme.arrays", "keys", (keys,))?;
-    let array = made.cast::<PyUntypedArray>()?;
-    if !copy_keys(array, to)? {
-        let line = "mneme.arrays.keys made no array of keys";
-        return Err(errors::plain(py, "MnemeError", line));
-    }
-    Shape::of_keys(py, array.shape())
-}
-
-/// Copies the keys of a contiguous, aligned array of native integers. Returns `false` for any
-/// other.
-fn copy_keys(array: &Bound<'_, PyUntypedArray>, to: &mut Vec<u64>) -> PyResult<bool> {
-    use NPY_TYPES::{NPY_INT, NPY_LONG, NPY_LONGLONG, NPY_UINT, NPY_ULONG, NPY_ULONGLONG};
-    let Some(plain) = Plain::of(array).filter(|_| array.ndim() > 0) else {
-        return Ok(false);
-    };
-    errors::check_room(array.py(), to.len() + array.len(), KEY_COPY_BYTES)?;
-    let bytes = plain.bytes();
-    // The casts below fail for an unaligned array.
-    Ok(
-        if is_native(array, &[NPY_LONG, NPY_ULONG, NPY_LONGLONG, NPY_ULONGLONG]) {
-            // Negative keys are taken as their two's complement.
-            <[u64]>::ref_from_bytes(bytes).is_ok_and(|keys| {
-                to.extend_from_slice(keys);
-                true
-            })
-        } else if is_native(array, &[NPY_INT]) {
-            <[i32]>::ref_from_bytes(bytes).is_ok_and(|keys| {
-                to.extend(keys.iter().map(|&key| i64::from(key) as u64));
-                true
-            })
-        } else if is_native(array, &[NPY_UINT]) {
-            <[u32]>::ref_from_bytes(bytes).is_ok_and(|keys| {
-                to.extend(keys.iter().map(|&key| u64::from(key)));
-                true
-            })
-        } else {
-            false
-        },
-    )
-}
-
-/// Copies a list of ints from -2^63 to 2^63 - 1; `false` if there is anything else in it.
-#[inline(always)]
-fn copy_list(list: &Bound<'_, PyList>, to: &mut Vec<u64>) -> bool {
-    let count = list.len();
-    to.reserve(count);
-    for at in 0..count {
-        let mut overflow = 0;
-        // SAFETY: the GIL is held and no Python code runs here, so the list keeps its length and
-        // its items.
-        let key = unsafe {
-            let item = ffi::PyList_GetItem(list.as_ptr(), at as ffi::Py_ssize_t);
-            // Refuse subclasses: `True` is an int to Python, but not a valid key.
-            if ffi::PyLong_CheckExact(item) == 0 {
-                return false;
-            }
-            ffi::PyLong_AsLongLongAndOverflow(item, &raw mut overflow)
-        };
-        if overflow != 0 {
-            return false;
-        }
-        to.push(key as u64);
-    }
-    true
 }
 
 /// The statuses of a pull as an array of bytes in the shape of its keys.

@@ -19,12 +19,13 @@ use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedStr;
 use zerocopy::IntoBytes;
 
-use crate::arrays::{Plain, Shape, read_keys};
+use crate::arrays::{Plain, Shape};
 use crate::bags::{
     Bags, Gradients, Mode, Rows, distinct, distinct_numbers, long_bags, sum_by_key, terms_by_key,
 };
 use crate::dlpack::Matrix;
 use crate::errors::{self, check_room};
+use crate::key_reader::read_keys;
 use crate::keys::Keys;
 use crate::limits::LOOKUP_BYTES_PER_ID;
 use crate::log::detached;
@@ -249,7 +250,7 @@ impl Output {
         };
         let mut offsets = Vec::new();
         if let Some(given) = &given.offsets {
-            read_keys(given, &mut offsets)?;
+            read_keys::<u64>(given, &mut offsets)?;
         }
         let offsets = given.offsets.as_ref().map(|_| offsets.as_slice());
         let copied = weights.as_ref().map(|(own, _)| own.to_vec()).transpose()?;

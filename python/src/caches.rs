@@ -8,22 +8,21 @@ use mneme_client::{CacheOptions, ClientError, blocking};
 use mneme_host::sync::lock;
 use mneme_memory::parse_size;
 use mneme_proto::refusal::Refusal;
-use numpy::PyUntypedArray;
+use numpy::{PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
+use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
+use pyo3::types::{PyByteArray, PyBytes, PyList, PyMemoryView, PyTuple};
 
 use crate::arrays::{Plain, check_disjoint, is_writeable};
-use crate::errors;
 use crate::fork::ProcessLocal;
 use crate::link::{Link, Live, json};
 use crate::log::detached;
 use crate::table::deadline_of;
+use crate::{callbacks, errors, tensors};
 
 /// The names of the values of one call.
 type Names = Vec<PyBackedBytes>;
-
-/// For each value, its buffers.
-type Values<'py> = Vec<Vec<Bound<'py, PyUntypedArray>>>;
 
 /// The cache as this process has opened it.
 type Opened = (Arc<Live>, Arc<ProcessLocal<blocking::Cache>>);
@@ -71,15 +70,65 @@ impl CacheLink {
     }
 }
 
-/// The memory of each buffer. `writes` says whether the call overwrites it.
-fn plain<'py>(values: &Values<'py>, writes: bool) -> PyResult<Vec<Vec<Plain<'py>>>> {
-    let of = |array: &Bound<'py, PyUntypedArray>| {
-        let plain = Plain::of(array).filter(|_| !writes || is_writeable(array));
-        let line = "a buffer must be C-contiguous, and writeable for a get";
-        plain.ok_or_else(|| errors::invalid(array.py(), line))
+/// The buffers of each value, which is one buffer or a list of them. `writes` says whether the call
+/// overwrites them.
+fn plain<'py>(values: &Bound<'py, PyAny>, writes: bool) -> PyResult<Vec<Vec<Plain<'py>>>> {
+    let (py, what) = (values.py(), if writes { "into" } else { "values" });
+    if values.is_instance_of::<PyBytes>()
+        || values.is_instance_of::<PyByteArray>()
+        || values.is_instance_of::<PyMemoryView>()
+    {
+        let line = format!("{what}: a single buffer is not a list of values; write [buffer]");
+        return Err(PyTypeError::new_err(line));
+    }
+    let scattered = || errors::invalid(py, format!("{what}: a buffer is not C-contiguous"));
+    let of_buffer = |buffer: PyResult<Bound<'py, PyAny>>| {
+        let array = match buffer?.cast_into::<PyUntypedArray>() {
+            Ok(array) => array,
+            Err(other) => array_over(&other.into_inner(), writes)?.ok_or_else(scattered)?,
+        };
+        if array.dtype().has_object() {
+            let line = format!("{what}: an array of objects has no bytes to store");
+            return Err(PyTypeError::new_err(line));
+        }
+        if writes && !is_writeable(&array) {
+            return Err(errors::invalid(py, "into: a buffer must be writeable"));
+        }
+        Plain::of(&array).ok_or_else(scattered)
     };
-    let of_value = |value: &Vec<_>| value.iter().map(of).collect();
-    values.iter().map(of_value).collect()
+    let of_value = |value: PyResult<Bound<'py, PyAny>>| match value? {
+        all if all.is_instance_of::<PyList>() || all.is_instance_of::<PyTuple>() => {
+            all.try_iter()?.map(of_buffer).collect()
+        }
+        one => Ok(vec![of_buffer(Ok(one))?]),
+    };
+    callbacks::run(py, || values.try_iter()?.map(of_value).collect())
+}
+
+/// An array over the memory of a tensor, or of a buffer of Python if that is C-contiguous.
+fn array_over<'py>(
+    buffer: &Bound<'py, PyAny>,
+    writes: bool,
+) -> PyResult<Option<Bound<'py, PyUntypedArray>>> {
+    let py = buffer.py();
+    if tensors::is_tensor(buffer)? {
+        let view = if writes {
+            tensors::view_to_write
+        } else {
+            tensors::view_tensor
+        };
+        return view(buffer).map(Some);
+    }
+    let (view, bytes) = (PyMemoryView::from(buffer)?, numpy::dtype::<u8>(py));
+    if !view.getattr("c_contiguous")?.is_truthy()? {
+        return Ok(None);
+    }
+    let array = if view.getattr("nbytes")?.is_truthy()? {
+        callbacks::call(py, "numpy", "frombuffer", (view, bytes))?
+    } else {
+        callbacks::call(py, "numpy", "empty", (0, bytes))?
+    };
+    Ok(Some(array.cast_into()?))
 }
 
 #[pymethods]
@@ -105,11 +154,11 @@ impl CacheLink {
         &self,
         py: Python<'_>,
         names: Names,
-        values: Values<'_>,
+        values: &Bound<'_, PyAny>,
         deadline: Option<f64>,
     ) -> PyResult<Vec<bool>> {
         let deadline = deadline_of(py, deadline)?;
-        let arrays = plain(&values, false)?;
+        let arrays = plain(values, false)?;
         let buffers = arrays.iter().map(|value| value.iter().map(Plain::bytes));
         let buffers = Vec::from_iter(buffers.map(Vec::from_iter));
         let values = Vec::from_iter(buffers.iter().map(Vec::as_slice));
@@ -120,11 +169,11 @@ impl CacheLink {
         &self,
         py: Python<'_>,
         names: Names,
-        into: Values<'_>,
+        into: &Bound<'_, PyAny>,
         deadline: Option<f64>,
     ) -> PyResult<Vec<Option<u64>>> {
         let deadline = deadline_of(py, deadline)?;
-        let mut arrays = plain(&into, true)?;
+        let mut arrays = plain(into, true)?;
         check_disjoint(py, arrays.iter().flatten(), "into: two buffers overlap")?;
         let buffers = arrays.iter_mut();
         let buffers = buffers.map(|value| Vec::from_iter(value.iter_mut().map(Plain::bytes_mut)));

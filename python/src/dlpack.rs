@@ -1,14 +1,13 @@
 //! Reads the description of a tensor from a DLPack capsule, and makes capsules of arrays.
 //!
 //! A capsule that is read is not consumed, so its own destructor releases the tensor.
-//! `mneme.dlpack` keeps it for as long as an array refers to the tensor's memory.
 
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
 use std::slice;
 
-use numpy::{PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
+use numpy::{PyArrayDescr, PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
 use pyo3::exceptions::PyBufferError;
 use pyo3::ffi;
 use pyo3::prelude::*;
@@ -17,40 +16,73 @@ use pyo3::sync::PyOnceLock;
 use crate::arrays::is_writeable;
 
 /// DLPack's codes of types.
-const INTEGER: u8 = 0;
+pub const INTEGER: u8 = 0;
+pub const UNSIGNED: u8 = 1;
 const FLOAT: u8 = 2;
 
+/// The code and the bits of each type that is exchanged, with its name in numpy or in `ml_dtypes`.
+const TYPES: [(u8, u8, &str); 15] = [
+    (FLOAT, 32, "float32"),
+    (FLOAT, 16, "float16"),
+    (FLOAT, 64, "float64"),
+    (INTEGER, 8, "int8"),
+    (INTEGER, 16, "int16"),
+    (INTEGER, 32, "int32"),
+    (INTEGER, 64, "int64"),
+    (UNSIGNED, 8, "uint8"),
+    (UNSIGNED, 16, "uint16"),
+    (UNSIGNED, 32, "uint32"),
+    (UNSIGNED, 64, "uint64"),
+    (6, 8, "bool"),
+    (4, 16, "bfloat16"),
+    (10, 8, "float8_e4m3fn"),
+    (12, 8, "float8_e5m2"),
+];
+
 /// DLPack's devices whose memory the host reads: the CPU, and pinned memory of CUDA and ROCm.
-const HOST_DEVICES: [i32; 3] = [1, 3, 11];
+pub const HOST_DEVICES: [i32; 3] = [1, 3, 11];
+
+/// The dtype of a tensor's elements, if it is one of [`TYPES`].
+pub fn dtype_of<'py>(
+    py: Python<'py>,
+    tensor: &Tensor,
+) -> PyResult<Option<Bound<'py, PyArrayDescr>>> {
+    let is_own = |&(code, bits, _)| (code, bits, 1) == (tensor.code, tensor.bits, tensor.lanes);
+    let at = TYPES.iter().position(is_own);
+    at.map(|at| dtype_at(py, at)).transpose()
+}
+
+fn dtype_at(py: Python<'_>, at: usize) -> PyResult<Bound<'_, PyArrayDescr>> {
+    static DTYPES: [PyOnceLock<Py<PyArrayDescr>>; TYPES.len()] =
+        [const { PyOnceLock::new() }; TYPES.len()];
+    let dtype = DTYPES[at].get_or_try_init(py, || {
+        let (code, _, name) = TYPES[at];
+        if matches!(code, 4 | 10 | 12) {
+            // It tells numpy these names.
+            crate::callbacks::run(py, || py.import("ml_dtypes"))?;
+        }
+        PyArrayDescr::new(py, name).map(Bound::unbind)
+    })?;
+    Ok(dtype.bind(py).clone())
+}
 
 /// `DLTensor` of dlpack.h, with which a `DLManagedTensor` begins.
 #[repr(C)]
-struct Tensor {
-    data: *const u8,
-    device: [i32; 2],
+pub struct Tensor {
+    pub data: *const u8,
+    pub device: [i32; 2],
     ndim: i32,
-    code: u8,
-    bits: u8,
+    pub code: u8,
+    pub bits: u8,
     lanes: u16,
     shape: *const i64,
     strides: *const i64,
     byte_offset: u64,
 }
 
-/// Where a tensor's elements are.
-#[derive(IntoPyObject)]
-pub struct Layout {
-    address: usize,
-    shape: Vec<i64>,
-    /// In elements. `None` stands for C order.
-    strides: Option<Vec<i64>>,
-    /// The type's code, its bits and its lanes.
-    dtype: (u8, u8, u16),
-}
-
 impl Tensor {
     /// The tensor in a capsule that `__dlpack__()` has returned.
-    fn within<'a>(capsule: &'a Bound<'_, PyAny>) -> PyResult<&'a Self> {
+    pub fn within<'a>(capsule: &'a Bound<'_, PyAny>) -> PyResult<&'a Self> {
         // SAFETY: the object is live and the GIL is held. For anything but a capsule of this name
         // the function sets an exception and returns null.
         let pointer =
@@ -60,8 +92,13 @@ impl Tensor {
         tensor.ok_or_else(|| PyErr::fetch(capsule.py()))
     }
 
+    /// The address of its first element.
+    pub const fn first(&self) -> *const u8 {
+        self.data.wrapping_add(self.byte_offset as usize)
+    }
+
     /// Its shape and its strides.
-    fn axes(&self) -> [Option<&[i64]>; 2] {
+    pub fn axes(&self) -> [Option<&[i64]>; 2] {
         [self.shape, self.strides].map(|numbers| {
             let axes = usize::try_from(self.ndim).ok();
             let axes = axes.filter(|_| !numbers.is_null())?;
@@ -69,19 +106,6 @@ impl Tensor {
             Some(unsafe { slice::from_raw_parts(numbers, axes) })
         })
     }
-}
-
-/// The layout of the tensor in a capsule that `__dlpack__()` has returned.
-#[pyfunction]
-pub fn read_dlpack(capsule: &Bound<'_, PyAny>) -> PyResult<Layout> {
-    let tensor = Tensor::within(capsule)?;
-    let [shape, strides] = tensor.axes().map(|own| own.map(<[i64]>::to_vec));
-    Ok(Layout {
-        address: tensor.data.expose_provenance() + tensor.byte_offset as usize,
-        shape: shape.unwrap_or_default(),
-        strides,
-        dtype: (tensor.code, tensor.bits, tensor.lanes),
-    })
 }
 
 /// A tensor of torch in host memory, with two axes, or one that counts as a row. Its elements are
@@ -116,9 +140,8 @@ impl<'py> Matrix<'py> {
             ));
         }
         let [rows, columns, stride, step] = axes.map(|own| own as usize);
-        let data = tensor.data.wrapping_add(tensor.byte_offset as usize);
         Ok(Self {
-            data: data.cast_mut(),
+            data: tensor.first().cast_mut(),
             dtype: (tensor.code, tensor.bits),
             shape: [rows, columns],
             strides: [stride, if columns > 1 { step } else { 1 }],
@@ -193,12 +216,23 @@ struct Managed {
 
 /// `DLManagedTensorVersioned`.
 #[repr(C)]
-struct Versioned {
+pub struct Versioned {
     version: [u32; 2],
     context: *mut Owner,
-    deleter: unsafe extern "C" fn(*mut Self),
+    deleter: Option<unsafe extern "C" fn(*mut Self)>,
     flags: u64,
-    tensor: Tensor,
+    pub tensor: Tensor,
+}
+
+impl Versioned {
+    /// Releases the export of another library.
+    ///
+    /// # Safety
+    /// The caller owns `export`, and does not use it again.
+    pub unsafe fn release(export: *mut Self) {
+        // SAFETY: DLPack's consumer calls the deleter once, if there is one.
+        unsafe { (*export).deleter.inspect(|delete| delete(export)) };
+    }
 }
 
 /// What an exported tensor points to.
@@ -266,18 +300,23 @@ fn capsule<T: Exported>(py: Python<'_>, tensor: T) -> PyResult<Bound<'_, PyAny>>
     }
 }
 
-/// A capsule of an array's memory, whose elements have DLPack's type `code`. numpy's own export
-/// knows neither bfloat16 nor float8, and refuses read-only arrays to older consumers.
+/// A capsule of an array's memory. numpy's own export knows neither bfloat16 nor float8, and
+/// refuses read-only arrays to older consumers.
 #[pyfunction]
 pub fn export_dlpack<'py>(
     array: &Bound<'py, PyUntypedArray>,
-    code: u8,
     is_versioned: bool,
 ) -> PyResult<Bound<'py, PyAny>> {
     const CPU: [i32; 2] = [1, 0];
     const READ_ONLY: u64 = 1;
-    let size = array.dtype().itemsize() as isize;
-    if !(1..=8).contains(&size) || array.strides().iter().any(|stride| stride % size != 0) {
+    let dtype = array.dtype();
+    let is_own = |at: &usize| dtype_at(array.py(), *at).is_ok_and(|own| own.is_equiv_to(&dtype));
+    let Some((code, bits, _)) = (0..TYPES.len()).find(is_own).map(|at| TYPES[at]) else {
+        let line = format!("DLPack has no dtype {dtype}");
+        return Err(PyBufferError::new_err(line));
+    };
+    let size = isize::from(bits / 8);
+    if array.strides().iter().any(|stride| stride % size != 0) {
         let line = "the rows are not a whole number of elements apart";
         return Err(PyBufferError::new_err(line));
     }
@@ -292,7 +331,7 @@ pub fn export_dlpack<'py>(
         device: CPU,
         ndim: array.ndim() as i32,
         code,
-        bits: size as u8 * 8,
+        bits,
         lanes: 1,
         shape: owner.shape.as_ptr(),
         strides: owner.strides.as_ptr(),
@@ -311,7 +350,7 @@ pub fn export_dlpack<'py>(
     let versioned = Versioned {
         version: [1, 1],
         context,
-        deleter: delete::<Versioned>,
+        deleter: Some(delete::<Versioned>),
         flags: if is_writeable(array) { 0 } else { READ_ONLY },
         tensor,
     };

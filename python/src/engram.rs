@@ -9,10 +9,11 @@ use numpy::PyUntypedArray;
 use pyo3::prelude::*;
 use serde::Deserialize;
 
-use crate::arrays::{Shape, read_keys};
+use crate::arrays::Shape;
 use crate::errors;
 use crate::files::from_json;
 use crate::fork::ProcessLocal;
+use crate::key_reader::read_keys;
 use crate::log::{detached, forward};
 use crate::table::{Opened, Table, deadline_of};
 
@@ -46,7 +47,7 @@ impl Texts {
     /// `tokens` has the axes (texts, length).
     fn read(tokens: &Bound<'_, PyAny>) -> PyResult<Self> {
         let mut keys = Vec::new();
-        let shape = read_keys(tokens, &mut keys)?;
+        let shape = read_keys::<u64>(tokens, &mut keys)?;
         let ids = keys.into_iter().map(|id| id as i64).collect();
         let length = shape.sizes().last().copied().unwrap_or_default();
         Ok(Self { ids, length })

@@ -9,10 +9,10 @@ use mneme_client::{
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyList};
 
-use crate::arrays::{Shape, append_keys, read_keys};
+use crate::arrays::Shape;
 use crate::callbacks;
-use crate::errors::{check_room, is_bad_argument};
-use crate::limits::STRING_COPY_BYTES;
+use crate::errors::is_bad_argument;
+use crate::key_reader::{append_keys, read_keys};
 
 /// The keys of one call.
 #[derive(Debug, Clone, Default)]
@@ -35,9 +35,10 @@ impl Keys {
     pub fn read(&mut self, given: &Bound<'_, PyAny>, key_type: KeyType) -> PyResult<Shape> {
         if key_type == KeyType::U64 {
             self.numbers.clear();
-            return read_keys(given, &mut self.numbers);
+            let mut shape = Shape::NONE;
+            return append_keys(given, &mut self.numbers, &mut shape).map(|()| shape);
         }
-        read_strings(given, self.strings.insert(Vec::new()))
+        read_keys(given, self.strings.insert(Vec::new()))
     }
 
     /// A caller's keys as a list, if they are an iterator, which can be read only once.
@@ -173,7 +174,7 @@ impl ManyKeys {
             }
             KeyType::String => {
                 let first = self.strings.len();
-                *shape = read_strings(given, &mut self.strings)?;
+                *shape = read_keys(given, &mut self.strings)?;
                 first..self.strings.len()
             }
         };
@@ -222,16 +223,6 @@ pub const fn key_type(is_text: bool) -> KeyType {
     } else {
         KeyType::U64
     }
-}
-
-/// Appends the caller's string ids to `to` and returns their shape.
-fn read_strings(given: &Bound<'_, PyAny>, to: &mut Vec<String>) -> PyResult<Shape> {
-    let (ids, sizes): (Bound<'_, PyList>, Vec<usize>) =
-        callbacks::call(given.py(), "mneme.arrays", "strings", (given,))?.extract()?;
-    let text_bytes = ids.iter().map(|id| id.len()).sum::<PyResult<usize>>()?;
-    check_room(given.py(), 1, text_bytes + ids.len() * STRING_COPY_BYTES)?;
-    to.extend(ids.extract::<Vec<String>>()?);
-    Shape::of_keys(given.py(), &sizes)
 }
 
 /// The key of a string id: the XXH3-64 of its UTF-8 bytes.

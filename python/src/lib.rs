@@ -2,7 +2,8 @@
 //!
 //! * `link`: one client of a cluster, recreated after a fork. `fork`: values bound to one process.
 //! * `table`, `many`: pulls and pushes of one table, and of several. `rows`: the arrays that they
-//!   take. `arrays`, `dlpack`: the memory of arrays and of tensors. `gpu`: lookups on a stream.
+//!   take. `key_reader`: keys in any form. `arrays`, `tensors`, `dlpack`: the memory of arrays and
+//!   of tensors. `gpu`: lookups on a stream.
 //! * `batch`: the forward and backward passes of `mneme.torch`. `bags`: their arithmetic.
 //! * `jobs`, `notifier`: background calls, and notifying an event loop of their end.
 //!   `loop_pulls`: small pulls that an event loop polls itself. `termination`: SIGTERM in a worker.
@@ -37,6 +38,7 @@ mod fork;
 mod frames;
 mod gpu;
 mod jobs;
+mod key_reader;
 mod keys;
 mod limits;
 mod link;
@@ -57,6 +59,7 @@ mod snapshots;
 mod spec;
 mod table;
 mod tenants;
+mod tensors;
 mod termination;
 mod versions;
 mod views;
@@ -77,7 +80,7 @@ mod _mneme {
         caches::{CacheLink, create_cache, list_caches},
         callbacks::end_callbacks,
         cluster::ClusterLink,
-        dlpack::{export_dlpack, read_dlpack},
+        dlpack::export_dlpack,
         engram::{Lookup, Ticket, engram_numbers},
         files::{
             definition, erase, export_engram, export_file, import_engram, import_file,
@@ -87,6 +90,7 @@ mod _mneme {
         frames::{choose_columns, kind_of_strings, parse_vector},
         gpu::{GpuLookup, GpuPending},
         jobs::Job,
+        key_reader::{key_array, read_key, string_key_array, string_list},
         keys::string_key,
         link::{Link, configuration},
         many::{BagGradients, begin_pushes, push_many},
@@ -104,6 +108,7 @@ mod _mneme {
         },
         table::{Pushed, Table},
         tenants::TenantLink,
+        tensors::{as_array, is_tensor, view_tensor},
         termination::finish_pushes_at_sigterm,
         versions::{TaskWriter, VersionJob, begin_version},
         views::{Mapping, create_to_load, load_sealed, view_holders, viewable, wait_for_views},

@@ -29,11 +29,11 @@ pub const DEADLINE_MAX_S: f64 = 86_400.0;
 /// sorting is faster.
 pub const SPAN_PER_ID_MAX: u64 = 256;
 
-/// How many tables a client keeps open for pulls by name. Each costs a map, and a place in the
+/// How many tables a client keeps open for calls by name. Each costs a map, and a place in the
 /// client's watch of the catalogue.
 pub const NAMES_KEPT: usize = 4096;
 
-/// How long a pull by name that has failed asks whether its table was made again. Without a
+/// How long a call by name that has failed asks whether its table was made again. Without a
 /// catalogue, a wrong key must not take the whole deadline to be reported.
 pub const RECHECK_WITHIN: Duration = Duration::from_secs(1);
 

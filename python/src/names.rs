@@ -1,5 +1,6 @@
-//! The tables that a client keeps open for pulls that name them.
+//! The tables that a client keeps open for calls that name them.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,17 +10,66 @@ use futures::channel::oneshot;
 use futures::future::Shared;
 use mneme_client::{ClientError, blocking};
 use mneme_host::sync::lock;
+use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
+use pyo3::types::PyString;
 
 use crate::fork::ProcessLocal;
 use crate::jobs::spawner;
 use crate::limits::NAMES_KEPT;
-use crate::link::Live;
-use crate::table::Opened;
+use crate::link::{Link, Live};
+use crate::table::{Opened, Table};
 
 /// A table that a job is opening. All calls that name it wait for this job. It outlasts their
 /// deadlines, so that a slow catalogue fails only the first calls.
 pub type Opening = Shared<oneshot::Receiver<Result<blocking::Table, Arc<ClientError>>>>;
+
+/// What a call names a table by.
+#[derive(Debug)]
+pub enum Target<'a> {
+    Handle(&'a Table),
+    Name(Cow<'a, str>),
+}
+
+impl<'a> Target<'a> {
+    #[inline(always)]
+    pub fn of(given: &'a Bound<'_, PyAny>) -> PyResult<Self> {
+        match given.cast::<Table>() {
+            Ok(table) => Ok(Self::Handle(table.get())),
+            Err(_) => Self::name_of(given).map(Self::Name),
+        }
+    }
+
+    fn name_of(given: &'a Bound<'_, PyAny>) -> PyResult<Cow<'a, str>> {
+        let Ok(name) = given.cast::<PyString>() else {
+            let key = given.repr()?;
+            let line = format!("the dict's key {key} is not a table: give a Table or its name");
+            return Err(PyTypeError::new_err(line));
+        };
+        name.to_cow()
+    }
+
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Handle(table) => table.name(),
+            Self::Name(name) => name,
+        }
+    }
+
+    /// The table, if `live` has it open.
+    #[inline(always)]
+    pub fn open(
+        &self,
+        py: Python<'_>,
+        link: &Link,
+        live: &Arc<Live>,
+    ) -> PyResult<Option<Arc<Opened>>> {
+        match self {
+            Self::Handle(table) => table.check_link(py, link).map(|()| table.opened_by(live)),
+            Self::Name(name) => Ok(link.names.open(live, name)),
+        }
+    }
+}
 
 /// What a name stands for.
 #[derive(Debug, Clone)]

@@ -176,9 +176,10 @@ async fn pull(parts: &mut [&mut Part], call: Context<'_>, mut shared_rows: &mut 
             }
             None => TablePull::new(table, keys, rows),
         };
-        pulls.push(pull.options(part.options));
+        let pull = pull.options(part.options);
+        has_steps |= pull.has_steps();
+        pulls.push(pull);
         outcomes.push(&mut part.outcome);
-        has_steps |= part.keys.may_push(&part.options) || part.offsets.is_some();
     }
     if has_steps {
         for (outcome, pulled) in outcomes.into_iter().zip(pull_many(pulls).boxed().await) {

@@ -14,16 +14,17 @@ use pyo3::types::{PyDict, PyString};
 use pyo3::{IntoPyObjectExt, PyTraverseError, PyVisit};
 
 use crate::arrays::{Plain, Shape, check_disjoint, status_array};
-use crate::errors;
 use crate::jobs::Job;
+use crate::key_reader::append_keys;
 use crate::keys::{KeyRange, Keys, ManyKeys};
 use crate::limits::{COPIED_BYTES_MAX, LOOP_PULL_BYTES_MAX};
 use crate::link::{Link, Live};
 use crate::log::detached;
 use crate::loop_pulls::LoopPulls;
-use crate::names::Named;
+use crate::names::{Named, Target};
 use crate::pulling::{Lookup, Part, Pulls, Rows, is_gone, may_be_outdated};
-use crate::table::{Opened, Table, deadline_of, pull_options};
+use crate::table::{Opened, deadline_of, pull_options};
+use crate::{callbacks, errors};
 
 type Any<'py> = Bound<'py, PyAny>;
 
@@ -67,6 +68,7 @@ impl<'py> Arguments<'py> {
         outs: Option<Vec<Option<Any<'py>>>>,
         missing: Option<Policies>,
         deadline: Option<f64>,
+        offsets: Option<Vec<Option<Any<'py>>>>,
     ) -> PyResult<Self> {
         let options = |policy| pull_options(keys.py(), policy, deadline);
         let (of_all, of_each) = match &missing {
@@ -75,13 +77,19 @@ impl<'py> Arguments<'py> {
             Some(Policies::Each(policies)) => (None, &policies[..]),
         };
         let own_options = of_each.iter().map(|policy| options(Some(policy)));
-        Ok(Self {
+        let mut arguments = Self {
             by_table: keys.copy()?,
             outs: outs.unwrap_or_default(),
             options: options(of_all)?,
             own_options: own_options.collect::<PyResult<_>>()?,
             offsets: Vec::new(),
-        })
+        };
+        if let Some(offsets) = offsets {
+            let read = |(own, given): (_, Option<_>)| given.map(|g| read_offsets(&own, &g));
+            let all = arguments.tables().zip(offsets).map(read);
+            arguments.offsets = all.map(Option::transpose).collect::<PyResult<_>>()?;
+        }
+        Ok(arguments)
     }
 
     fn tables(&self) -> impl ExactSizeIterator<Item = Wanted<'_, 'py>> {
@@ -100,44 +108,22 @@ impl<'py> Arguments<'py> {
     }
 }
 
-enum Target<'a> {
-    Handle(&'a Table),
-    Name(Cow<'a, str>),
-}
-
-impl<'a> Target<'a> {
-    #[inline(always)]
-    fn of(given: &'a Any<'_>) -> PyResult<Self> {
-        match given.cast::<Table>() {
-            Ok(table) => Ok(Self::Handle(table.get())),
-            Err(_) => Self::name_of(given).map(Self::Name),
-        }
+/// Where the bags of a table begin. The client checks that they ascend.
+fn read_offsets(wanted: &Wanted<'_, '_>, given: &Any<'_>) -> PyResult<Vec<usize>> {
+    let (py, table) = (given.py(), &wanted.target);
+    let refuse = |line: &dyn Fn() -> String| Err(errors::invalid(py, callbacks::run(py, line)));
+    if wanted.out.is_some() {
+        return refuse(&|| format!("out: the sums of {table:?} come in a new array: leave it out"));
     }
-
-    fn name_of(given: &'a Any<'_>) -> PyResult<Cow<'a, str>> {
-        let Ok(name) = given.cast::<PyString>() else {
-            let key = given.repr()?;
-            let line = format!("the dict's key {key} is not a table: give a Table or its name");
-            return Err(PyTypeError::new_err(line));
-        };
-        name.to_cow()
+    let (mut offsets, mut shape) = (Vec::new(), Shape::NONE);
+    match append_keys(given, &mut offsets, &mut shape) {
+        Ok(()) if shape.sizes().len() == 1 => {}
+        Err(error) if !errors::is_bad_argument(py, &error) => return Err(error),
+        // An empty array has a dtype of floats by default.
+        Err(_) if given.len().is_ok_and(|count| count == 0) => {}
+        _ => return refuse(&|| format!("offsets: give {table:?} a list of where each bag begins")),
     }
-
-    fn name(&self) -> &str {
-        match self {
-            Self::Handle(table) => table.name(),
-            Self::Name(name) => name,
-        }
-    }
-
-    /// The table, if `live` has it open.
-    #[inline(always)]
-    fn open(&self, py: Python<'_>, link: &Link, live: &Arc<Live>) -> PyResult<Option<Arc<Opened>>> {
-        match self {
-            Self::Handle(table) => table.check_link(py, link).map(|()| table.opened_by(live)),
-            Self::Name(name) => Ok(link.names.open(live, name)),
-        }
-    }
+    Ok(offsets.into_iter().map(|own| own as usize).collect())
 }
 
 /// Pulls from all tables, and returns their rows by table.
@@ -148,10 +134,11 @@ pub fn pull_many<'py>(
     outs: Option<Vec<Option<Any<'py>>>>,
     missing: Option<Policies>,
     deadline: Option<f64>,
+    offsets: Option<Vec<Option<Any<'py>>>>,
 ) -> PyResult<Any<'py>> {
     let py = link.py();
     let began = Instant::now();
-    let arguments = Arguments::new(keys, outs, missing, deadline)?;
+    let arguments = Arguments::new(keys, outs, missing, deadline, offsets)?;
     if pull_open(py, link.get(), &arguments, deadline.is_some())? {
         return Ok(arguments.by_table.into_any());
     }
@@ -203,7 +190,11 @@ fn pull_open(
             Err(error) if is_outdated(&error) => return Ok(false),
             range => range?,
         };
-        let rows = match opened.rows.out_for(wanted.keys.py(), wanted.out, &shape) {
+        let rows = match wanted.offsets {
+            Some(offsets) => opened.rows.sums(py, offsets.len()),
+            None => opened.rows.out_for(py, wanted.out, &shape),
+        };
+        let rows = match rows {
             Err(error) if is_outdated(&error) => return Ok(false),
             rows => rows?,
         };
@@ -218,21 +209,29 @@ fn pull_open(
         check_disjoint(py, all.iter().map(|own| &own.rows), OVERLAP)?;
     }
     let mut lent = Vec::with_capacity(all.len());
-    let mut pushes = false;
+    let mut has_steps = false;
     for own in &mut all {
         let table = own.opened.table(py)?;
         let own_keys = keys.lend(&own.keys);
-        let pull = if own.opened.rows.is_stored(&own.rows, own.keys.len()) {
+        let pull = if let Some(offsets) = own.wanted.offsets {
+            TablePull::sums(
+                table,
+                own_keys,
+                offsets,
+                own.rows.floats_mut().unwrap_or_default(),
+            )
+        } else if own.opened.rows.is_stored(&own.rows, own.keys.len()) {
             TablePull::new(table, own_keys, own.rows.bytes_mut())
         } else {
             TablePull::f32(table, own_keys, own.rows.floats_mut().unwrap_or_default())
         };
-        lent.push(pull.options(*own.wanted.options));
-        pushes |= own.keys.may_push(own.wanted.options);
+        let pull = pull.options(*own.wanted.options);
+        has_steps |= pull.has_steps();
+        lent.push(pull);
     }
     let client = live.own(py)?;
     let failed = detached(py, || {
-        if pushes {
+        if has_steps {
             failures(client.pull_many(lent).into_iter())
         } else {
             failures(client.pull_many_into(lent, &mut Vec::new()))
@@ -268,17 +267,15 @@ fn failures<T>(
 
 /// Begins `pull_many` in the background.
 #[pyfunction]
-#[pyo3(signature = (link, keys, outs, missing, deadline, offsets=Vec::new()))]
 pub fn begin_pulls<'py>(
     link: &Bound<'py, Link>,
     keys: &Bound<'py, PyDict>,
     outs: Option<Vec<Option<Any<'py>>>>,
     missing: Option<Policies>,
     deadline: Option<f64>,
-    offsets: Vec<Option<Vec<usize>>>,
+    offsets: Option<Vec<Option<Any<'py>>>>,
 ) -> PyResult<Job> {
-    let mut arguments = Arguments::new(keys, outs, missing, deadline)?;
-    arguments.offsets = offsets;
+    let arguments = Arguments::new(keys, outs, missing, deadline, offsets)?;
     let form = arguments.form();
     begin(link, arguments.tables(), Instant::now(), deadline, form)
 }
@@ -471,7 +468,10 @@ impl Delivery {
                 Rows::Own(rows) => Cow::Owned(std::mem::take(rows)),
             };
             let fill = |opened: &Opened| match &part.offsets {
-                Some(offsets) => opened.sums_of(py, &stored, offsets.len()),
+                Some(offsets) => opened.rows.sums(py, offsets.len()).map(|mut sums| {
+                    sums.bytes_mut().copy_from_slice(&stored);
+                    sums
+                }),
                 None => opened.rows_into(py, stored, given, &own.shape),
             };
             let filled = match (settled.next(), &own.opened) {

@@ -14,7 +14,7 @@ use pyo3::types::PyTuple;
 
 use crate::arrays::{Plain, Shape, is_f32, is_writeable};
 use crate::callbacks;
-use crate::errors;
+use crate::{errors, tensors};
 
 /// Decodes the rows of a quantized table that a scan has brought.
 #[pyclass(frozen, module = "mneme._mneme")]
@@ -141,6 +141,12 @@ impl RowType {
         }
     }
 
+    /// A new array for the sums of so many bags.
+    pub fn sums<'py>(&self, py: Python<'py>, bags: usize) -> PyResult<Plain<'py>> {
+        let shape = Shape::of_keys(py, &[bags, self.width])?;
+        Plain::new(&numpy::dtype::<f32>(py), &shape)
+    }
+
     fn given_out<'py>(&self, out: &Bound<'py, PyAny>, keys: &Shape) -> PyResult<Plain<'py>> {
         let writeable = |out: &Bound<'py, PyAny>| {
             let is_writeable = out.cast::<PyUntypedArray>().is_ok_and(is_writeable);
@@ -148,6 +154,9 @@ impl RowType {
         };
         if let Some(plain) = writeable(out) {
             return Ok(plain);
+        }
+        if tensors::is_tensor(out)? {
+            return self.given_out(tensors::view_to_write(out)?.as_any(), keys);
         }
         let view = self.convert("out_array", out, keys)?;
         if let Some(plain) = writeable(&view) {
@@ -168,6 +177,9 @@ impl RowType {
     ) -> PyResult<Plain<'py>> {
         if let Some(plain) = self.fitting(values, keys) {
             return Ok(plain);
+        }
+        if tensors::is_tensor(values)? {
+            return self.values_for(tensors::as_array(values)?.as_any(), keys);
         }
         let made = self.convert("values", values, keys)?;
         let line = "mneme.arrays.values made no plain array";

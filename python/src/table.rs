@@ -16,14 +16,14 @@ use mneme_proto::schema::{KeyType, TableKind};
 use numpy::{PyArray1, PyArrayDescr, PyUntypedArray};
 use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::PyList;
 
-use crate::arrays::{Plain, Shape, read_keys, status_array};
+use crate::arrays::{Plain, Shape, status_array};
 use crate::callbacks;
 use crate::errors;
 use crate::files::{from_json, json};
 use crate::fork::ProcessLocal;
 use crate::jobs::Job;
+use crate::key_reader::read_key;
 use crate::keys::Keys;
 use crate::limits::{COPIED_BYTES_MAX, DEADLINE_MAX_S, KEYS_KEPT};
 use crate::link::{Link, Live};
@@ -85,7 +85,7 @@ pub struct Opened {
 
 impl Opened {
     /// `deadline` includes the time to connect.
-    fn new(
+    pub fn new(
         py: Python<'_>,
         link: &Link,
         name: &str,
@@ -176,14 +176,6 @@ impl Opened {
             out.bytes_mut().copy_from_slice(&stored);
         }
         Ok(out)
-    }
-
-    /// Puts the sums of so many bags into a new array.
-    pub fn sums_of<'py>(&self, py: Python<'py>, sums: &[u8], bags: usize) -> PyResult<Plain<'py>> {
-        let shape = Shape::of_keys(py, &[bags, self.table(py)?.spec().schema.dim() as usize])?;
-        let mut made = Plain::new(&numpy::dtype::<f32>(py), &shape)?;
-        made.bytes_mut().copy_from_slice(sums);
-        Ok(made)
     }
 
     pub fn origin(&self) -> Origin {
@@ -824,9 +816,8 @@ impl Table {
     fn locate(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<String> {
         let opened = self.opened(py)?;
         let table = opened.table(py)?;
-        let mut keys = Vec::new();
-        read_keys(&PyList::new(py, [key])?.into_any(), &mut keys)?;
-        let found = py.detach(|| table.where_key(keys[0]));
+        let key = read_key(key)?;
+        let found = py.detach(|| table.where_key(key));
         let found = found.map_err(|error| self.error(py, &error))?;
         let report = mneme_admin::reports::Whereabouts::from(found);
         serde_json::to_string(&report).map_err(|e| errors::plain(py, "MnemeError", e))

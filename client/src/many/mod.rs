@@ -10,6 +10,7 @@ use mneme_proto::frame::{Missing, PushMode, Status};
 use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
 
+use self::sums::Bags;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::options::{PullOptions, PushReport, Values};
@@ -91,8 +92,8 @@ struct Converted {
     widening: Option<Widening>,
     /// The rows as they are stored, if there is a `widening`.
     stored: Vec<u8>,
-    /// Where each bag begins, for a pull of sums.
-    offsets: Option<Vec<usize>>,
+    /// The bags of a pull of sums.
+    bags: Option<Bags>,
 }
 
 impl<'a, T> TablePull<'a, T> {
@@ -112,15 +113,18 @@ impl<'a, T> TablePull<'a, T> {
     ///
     /// Nodes on other hosts add up their rows of a bag, in the order of its keys, and send one row
     /// for it. The client adds those. With several nodes the last bits can therefore differ from
-    /// those of one sum in order, which is what the client computes in place or after a fault.
+    /// those of one sum in order. The client computes that sum itself in place, after a fault, and
+    /// where the nodes' sums would save less than 16 KiB.
     pub fn sums(
         table: &'a T,
         keys: impl Into<Keys<'a>>,
         offsets: &[usize],
         out: &'a mut [f32],
     ) -> Self {
+        let keys = keys.into();
+        let bags = Bags::new(offsets, keys.len(), out.len());
         let mut pull = Self::f32(table, keys, out);
-        pull.converted.get_or_insert_default().offsets = Some(offsets.to_vec());
+        pull.converted.get_or_insert_default().bags = Some(bags);
         pull
     }
 
@@ -141,11 +145,15 @@ impl<'a, T> TablePull<'a, T> {
         self
     }
 
-    /// Whether the pull needs several steps: it sums rows, or may create rows with string ids,
-    /// which takes a push between two pulls.
-    pub(crate) fn has_steps(&self) -> bool {
+    /// Whether the pull needs several steps: nodes add up its rows, or it may create rows with
+    /// string ids, which takes a push between two pulls. It is for bindings.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn has_steps(&self) -> bool {
+        let bags = self.converted.as_ref().and_then(|own| own.bags.as_ref());
         self.options.missing == Missing::Init && matches!(self.keys, Keys::Strings(_))
-            || self.converted.is_some()
+            || bags.is_some_and(|bags| bags.is_for_nodes || self.options.with_state)
     }
 
     /// Makes pulls of which some have several steps. `handle` returns a table's async handle.
@@ -193,13 +201,10 @@ impl<'a, T> TablePull<'a, T> {
 
     async fn run(&mut self, table: Result<&Table, Refusal>) -> Result<Vec<Status>, ClientError> {
         let (table, options) = (table?, &self.options);
-        let offsets = self
-            .converted
-            .as_ref()
-            .and_then(|own| own.offsets.as_deref());
+        let bags = self.converted.as_mut().and_then(|own| own.bags.as_mut());
         match (self.keys, &mut self.out) {
-            (keys, Buffer::F32(out)) if offsets.is_some() => {
-                Box::pin(table.pull_sums(keys, offsets.unwrap_or_default(), out, options)).await
+            (keys, Buffer::F32(out)) if let Some(bags) = bags => {
+                Box::pin(table.pull_sums(keys, bags, out, options)).await
             }
             (Keys::Numbers(keys), Buffer::Rows(out)) => table.pull(keys, out, options).await,
             (Keys::Numbers(keys), Buffer::F32(out)) => table.pull_f32(keys, out, options).await,
@@ -297,8 +302,8 @@ impl<'a, T> TablePull<'a, T> {
                 return Err(own.failed(failure, handle(own.table)));
             }
             // Moving it out saves a call of drop code for the pulls that have none.
-            if let Some(converted) = own.converted {
-                converted.widen_into(own.out);
+            if let Some(mut converted) = own.converted {
+                converted.convert_into(own.out);
             }
             Ok(own_statuses)
         })
@@ -324,13 +329,18 @@ impl<'a, T> TablePull<'a, T> {
 }
 
 impl Converted {
-    fn widen_into(&self, out: Buffer<'_>) {
-        if let (Some(widening), Buffer::F32(out)) = (&self.widening, out) {
-            widening.widen(&self.stored, out);
+    fn convert_into(&mut self, out: Buffer<'_>) {
+        let Buffer::F32(out) = out else { return };
+        if let Some(widening) = &self.widening {
+            let floats = self.bags.as_mut().map_or(&mut *out, |bags| &mut bags.rows);
+            widening.widen(&self.stored, floats);
+        }
+        if let Some(bags) = &self.bags {
+            bags.add_up(out);
         }
     }
 
-    /// The keys and the buffer of a pull by string ids or into f32.
+    /// The keys and the buffer of a pull by string ids, into f32 or of sums.
     fn buffers<'p>(
         own: &'p mut Option<Box<Self>>,
         table: &Table,
@@ -348,7 +358,12 @@ impl Converted {
         let rows = match out {
             Buffer::Rows(rows) => rows,
             Buffer::F32(out) => {
-                if let Some(widening) = table.widening(count, out.len(), options)? {
+                let mut numbers = out.len();
+                if let Some(bags) = own.as_mut().and_then(|own| own.bags.as_mut()) {
+                    bags.check(table, numbers)?;
+                    numbers = bags.make_room(table)?.len();
+                }
+                if let Some(widening) = table.widening(count, numbers, options)? {
                     let own = own.get_or_insert_default();
                     (own.stored, own.widening) = (widening.rows(), Some(widening));
                 }
@@ -356,8 +371,12 @@ impl Converted {
             }
         };
         let (hashed, rows) = match own.as_deref_mut() {
-            Some(own) if own.widening.is_some() => (&own.keys[..], &mut own.stored[..]),
-            own => (own.map_or(&[][..], |own| &own.keys), rows),
+            None => (&[][..], rows),
+            Some(own) => match (&own.widening, &mut own.bags) {
+                (Some(_), _) => (&own.keys[..], &mut own.stored[..]),
+                (None, Some(bags)) => (&own.keys[..], bags.rows.as_mut_bytes()),
+                (None, None) => (&own.keys[..], rows),
+            },
         };
         Ok(match keys {
             Keys::Numbers(keys) => (keys, rows),

@@ -8,31 +8,86 @@ use mneme_proto::pooling::add;
 
 use super::Keys;
 use crate::error::ClientError;
+use crate::limits::SUMS_SAVE_BYTES_MIN;
 use crate::options::PullOptions;
 use crate::room::check_room;
 use crate::table::Table;
 
+/// The bags of one pull.
+#[derive(Debug)]
+pub(super) struct Bags {
+    /// Where each bag begins, and then the number of keys.
+    bounds: Vec<usize>,
+    /// Whether sums from the nodes would save enough bytes.
+    pub(super) is_for_nodes: bool,
+    /// The row of each key, if the client adds them up.
+    pub(super) rows: Vec<f32>,
+}
+
+impl Bags {
+    /// `numbers` is the length of the buffer for the sums.
+    pub(super) fn new(offsets: &[usize], keys: usize, numbers: usize) -> Self {
+        let sum_bytes = numbers / offsets.len().max(1) * size_of::<f32>();
+        let saved = keys.saturating_sub(offsets.len()).saturating_mul(sum_bytes);
+        Self {
+            bounds: [offsets, &[keys]].concat(),
+            is_for_nodes: saved >= SUMS_SAVE_BYTES_MIN,
+            rows: Vec::new(),
+        }
+    }
+
+    fn keys(&self) -> usize {
+        self.bounds[self.bounds.len() - 1]
+    }
+
+    /// Checks the offsets, and that a buffer of so many `numbers` fits the sums.
+    pub(super) fn check(&self, table: &Table, numbers: usize) -> Result<(), ClientError> {
+        let (count, dim) = (self.bounds.len() - 1, table.spec().schema.dim() as usize);
+        if self.bounds[0] != 0 || !self.bounds.is_sorted() {
+            let wanted = format!("offsets that ascend from 0 to at most {}", self.keys());
+            let found = "other offsets".into();
+            Err(ClientError::shape("the pull", found, wanted))
+        } else if numbers != count * dim {
+            let found = format!("{numbers} numbers");
+            let wanted = format!("{count} x {dim} numbers");
+            Err(ClientError::shape("the buffer", found, wanted))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the buffer for the rows of all keys.
+    pub(super) fn make_room(&mut self, table: &Table) -> Result<&mut [f32], ClientError> {
+        let dim = table.spec().schema.dim() as usize;
+        check_room(self.keys(), dim * size_of::<f32>())?;
+        self.rows = vec![0.0; self.keys() * dim];
+        Ok(&mut self.rows)
+    }
+
+    /// Adds up the rows of each bag in order.
+    pub(super) fn add_up(&self, out: &mut [f32]) {
+        out.fill(0.0);
+        let Some(dim) = out.len().checked_div(self.bounds.len() - 1) else {
+            return;
+        };
+        let mut rows = self.rows.chunks_exact(dim);
+        for (sum, [first, end]) in out.chunks_exact_mut(dim).zip(self.bounds.array_windows()) {
+            (rows.by_ref().take(end - first)).for_each(|row| add(sum, row, None));
+        }
+    }
+}
+
 impl Table {
-    /// Runs a [`crate::TablePull::sums`].
+    /// Runs a [`crate::TablePull::sums`] on its own.
     pub(super) async fn pull_sums(
         &self,
         keys: Keys<'_>,
-        offsets: &[usize],
+        bags: &mut Bags,
         out: &mut [f32],
         options: &PullOptions,
     ) -> Result<Vec<Status>, ClientError> {
-        let (count, dim) = (keys.len(), self.spec().schema.dim() as usize);
-        check_room(count + offsets.len(), size_of::<usize>())?;
-        let bounds = [offsets, &[count]].concat();
-        if bounds[0] != 0 || !bounds.is_sorted() {
-            let wanted = format!("offsets that ascend from 0 to at most {count}");
-            let found = "other offsets".into();
-            return Err(ClientError::shape("the pull", found, wanted));
-        } else if out.len() != offsets.len() * dim {
-            let found = format!("{} numbers", out.len());
-            let wanted = format!("{} x {dim} numbers", offsets.len());
-            return Err(ClientError::shape("the buffer", found, wanted));
-        }
+        check_room(keys.len(), size_of::<usize>())?;
+        bags.check(self, out.len())?;
         let until = self.cluster().deadline(options.deadline);
         let mut options = PullOptions {
             with_state: false,
@@ -40,6 +95,7 @@ impl Table {
         };
         let hashed;
         let numbers = match keys {
+            _ if !bags.is_for_nodes => None,
             Keys::Numbers(keys) => Some(keys),
             // A new row needs its id, which only a push can carry.
             Keys::Strings(_) if options.missing == Missing::Init => None,
@@ -49,25 +105,20 @@ impl Table {
             }
         };
         if let Some(numbers) = numbers {
-            let mut statuses = vec![Status::Missing; count];
+            let mut statuses = vec![Status::Missing; keys.len()];
             let mut args = self.pull_args(numbers, &mut [], &mut statuses, &options);
-            if args.sum_at_nodes(&bounds, out).await.is_some() {
+            if args.sum_at_nodes(&bags.bounds, out).await.is_some() {
                 return Ok(statuses);
             }
         }
         let left = until.saturating_duration_since(clock::now());
         options.deadline = Some(left.max(Duration::from_micros(1)));
-        check_room(count, dim * size_of::<f32>())?;
-        let mut rows = vec![0.0; count * dim];
+        let rows = bags.make_room(self)?;
         let statuses = match keys {
-            Keys::Numbers(keys) => self.pull_f32(keys, &mut rows, &options).await?,
-            Keys::Strings(ids) => self.pull_strings_f32(ids, &mut rows, &options).await?,
+            Keys::Numbers(keys) => self.pull_f32(keys, rows, &options).await?,
+            Keys::Strings(ids) => self.pull_strings_f32(ids, rows, &options).await?,
         };
-        out.fill(0.0);
-        for (sum, bag) in out.chunks_exact_mut(dim).zip(bounds.windows(2)) {
-            let own = rows[bag[0] * dim..bag[1] * dim].chunks_exact(dim);
-            own.for_each(|row| add(sum, row, None));
-        }
+        bags.add_up(out);
         Ok(statuses)
     }
 }

@@ -6,18 +6,19 @@ was given and what the table expects.
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, dlpack
+from mneme import _mneme
 from mneme.errors import InvalidError, NotFiniteError
 from mneme.status import Status
 
 Array = npt.NDArray[Any]
+
+key, keys, strings = _mneme.read_key, _mneme.key_array, _mneme.string_list
 
 
 def element_dtype(word: str) -> np.dtype[Any]:
@@ -42,10 +43,6 @@ def row_dtype(planes: list[tuple[str, str, int]]) -> np.dtype[Any]:
     if len(words) == 1:
         return element_dtype(words.pop())
     return np.dtype([(name, element_dtype(word), (width,)) for name, word, width in planes])
-
-
-def _is_array(given: object) -> bool:
-    return hasattr(given, "__array__") or dlpack.is_tensor(given)
 
 
 def _as_planes(array: Array, dtype: np.dtype[Any]) -> Array:
@@ -79,7 +76,7 @@ def _joined_planes(
         raise invalid(f"values have the planes {list(given)}, table '{table}' has {names}", table)
     rows = np.empty(shape, dtype)
     for name in names:
-        plane, own = dlpack.as_array(given[name]), rows[name]
+        plane, own = _mneme.as_array(given[name]), rows[name]
         if (plane.dtype, plane.shape) != (own.dtype, own.shape):
             found, wanted = f"{plane.shape} of {plane.dtype}", f"{own.shape} of {own.dtype}"
             raise invalid(f"plane '{name}' has {found}, table '{table}' wants {wanted}", table)
@@ -87,61 +84,12 @@ def _joined_planes(
     return rows
 
 
-def keys(given: object) -> npt.NDArray[np.uint64]:
-    """Keys as a plain array of uint64; negative ones as their two's complement."""
-    if _is_array(given):
-        array = dlpack.as_array(given)
-        if array.ndim == 0:
-            raise TypeError("keys: a single number is not an array of keys; write [key]")
-        if array.dtype.kind == "i":
-            return np.require(array, np.int64, ["C", "A"]).view(np.uint64)
-        if array.dtype.kind == "u":
-            return np.require(array, np.uint64, ["C", "A"])
-        if array.dtype.kind == "O":  # numpy stores ints that fit no dtype as objects
-            flat = [key(item) for item in array.ravel().tolist()]
-            return np.array(flat, dtype=np.uint64).reshape(array.shape)
-        raise TypeError(f"keys have dtype {array.dtype}: give integers")
-    if isinstance(given, (str, bytes)) or not isinstance(given, Iterable):
-        raise TypeError(f"keys are {type(given).__name__}: give an array or a list of ints")
-    items = list(given)
-    if items and all(isinstance(item, (list, tuple)) for item in items):
-        inner = [keys(item) for item in items]
-        if len({part.shape for part in inner}) > 1:
-            raise invalid("keys: lists within a list must be of one length")
-        return np.stack(inner)
-    return np.array([key(item) for item in items], dtype=np.uint64)
-
-
-def key(item: object) -> int:
-    """One key; a negative one as its two's complement."""
-    if isinstance(item, (bool, np.bool_)) or not hasattr(item, "__index__"):
-        raise TypeError(f"a key is {item!r}: give an int")
-    number = operator.index(item)
-    if not -(2**63) <= number < 2**64:
-        raise OverflowError(f"key {number} is outside -2^63 to 2^64 - 1")
-    return number & (2**64 - 1)
-
-
-def strings(given: object) -> tuple[list[str], tuple[int, ...]]:
-    """String ids as a flat list, and the shape that they had."""
-    if isinstance(given, (str, bytes)) or not isinstance(given, Iterable):
-        raise TypeError(f"keys are {type(given).__name__}: give an array or a list of str")
-    array = np.asarray(given if hasattr(given, "__array__") else list(given), dtype=object)
-    ids: list[str] = array.ravel().tolist()
-    for item in ids:
-        if not isinstance(item, str):
-            raise TypeError(f"a key is {item!r:.60}: the table has string ids")
-    return ids, array.shape
-
-
 def string_keys(ids: Iterable[Any]) -> npt.NDArray[np.int64]:
     """The `string_key` of each id of an array or a nested list, in an array of that shape.
 
     They are int64, which torch takes for ids. Half are negative, and stand for the same 64 bits.
     """
-    flat, shape = strings(ids)
-    hashed = np.fromiter(map(_mneme.string_key, flat), np.uint64, len(flat))
-    return hashed.view(np.int64).reshape(shape)
+    return _mneme.string_key_array(ids).view(np.int64)
 
 
 def begin_with_text(given: object) -> bool:
@@ -158,8 +106,8 @@ def values(given: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: s
     """Values of a push as a plain array of the table's dtype or f32, in `shape`."""
     if dtype.fields is not None and isinstance(given, Mapping):
         return _joined_planes(given, dtype, shape, table)
-    if _is_array(given):
-        array = _as_planes(dlpack.as_array(given), dtype)
+    if hasattr(given, "__array__"):
+        array = _as_planes(np.asarray(given), dtype)
         native = array.dtype.newbyteorder("=")
         if native == np.float64:  # numpy's default dtype
             array = numbers(array, dtype, table)
@@ -209,12 +157,11 @@ def _floats(array: Array, table: str) -> Array:
 
 def out_array(out: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: str) -> Array:
     """The array of the memory of `out`, if it has a dtype and shape that the table's rows take."""
-    array = dlpack.view_to_write(out) if dlpack.is_tensor(out) else out
-    if isinstance(array, np.ndarray):
-        rows = _as_planes(array, dtype)
+    if isinstance(out, np.ndarray):
+        rows = _as_planes(out, dtype)
         if rows.dtype in (dtype, np.float32) and rows.shape == _shape_of(rows.dtype, dtype, shape):
             return rows
-    raise refuse_out(array, dtype, shape, table)
+    raise refuse_out(out, dtype, shape, table)
 
 
 def refuse_out(out: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: str) -> Exception:
@@ -242,12 +189,12 @@ def fill_defaults(
     if default is not None and default_rows is not None:
         raise invalid("default and default_rows: only one can be given")
     if default is not None:
-        row = dlpack.as_array(default)
+        row = _mneme.as_array(default)
         if row.shape not in ((), rows.shape[-1:]):
             raise invalid(f"default has shape {row.shape}: expected () or {rows.shape[-1:]}")
         rows[absent] = row.astype(rows.dtype)
     if default_rows is not None:
-        each = dlpack.as_array(default_rows)
+        each = _mneme.as_array(default_rows)
         if each.shape != rows.shape:
             raise invalid(f"default_rows has shape {each.shape}: expected {rows.shape}")
         rows[absent] = each[absent].astype(rows.dtype)

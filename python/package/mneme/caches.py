@@ -7,11 +7,7 @@ import warnings
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
-import numpy as np
-import numpy.typing as npt
-
-from mneme import _mneme, dlpack, words
-from mneme.errors import InvalidError
+from mneme import _mneme, words
 
 Name = str | bytes
 Layout = Mapping[str, Any]
@@ -77,7 +73,7 @@ class Cache:
         The result is True for a name that was stored, had a value, or is being put by another call.
         Raises `LimitError` for a value over `value_bytes_max`, before anything is stored.
         """
-        return self._link.put(_names(names), _values("values", values, False), deadline)
+        return self._link.put(_names(names), values, deadline)
 
     def get(
         self, names: Iterable[Name], into: Iterable[Any], deadline: float | None = None
@@ -87,7 +83,7 @@ class Cache:
         The result is None for a miss, and for a value that is longer than its buffers. Their
         contents are undefined then. Nothing touches the buffers after the call has ended.
         """
-        return self._link.get(_names(names), _values("into", into, True), deadline)
+        return self._link.get(_names(names), into, deadline)
 
     def exists(self, names: Iterable[Name], deadline: float | None = None) -> list[bool]:
         """Whether each name has a value. This counts as a use of the value."""
@@ -185,25 +181,3 @@ def _names(names: Iterable[Name]) -> list[bytes]:
         raise TypeError("names: a single name is not a list of names; write [name]")
     # A memoryview refuses a number, of which `bytes` would make zeros.
     return [n.encode() if isinstance(n, str) else bytes(memoryview(n)) for n in names]
-
-
-def _values(what: str, values: Iterable[Any], writes: bool) -> list[list[npt.NDArray[np.uint8]]]:
-    if isinstance(values, (bytes, bytearray, memoryview)):
-        raise TypeError(f"{what}: a single buffer is not a list of values; write [buffer]")
-    parts = (value if isinstance(value, (list, tuple)) else (value,) for value in values)
-    return [[_bytes(what, buffer, writes) for buffer in buffers] for buffers in parts]
-
-
-def _bytes(what: str, buffer: Any, writes: bool) -> npt.NDArray[np.uint8]:
-    """The bytes of a buffer, in its own memory."""
-    if dlpack.is_tensor(buffer):
-        buffer = dlpack.view_to_write(buffer) if writes else dlpack.view(buffer)
-    if not isinstance(buffer, np.ndarray):
-        view = memoryview(buffer)
-        if view.c_contiguous:
-            return np.frombuffer(view, np.uint8) if view.nbytes else np.empty(0, np.uint8)
-    elif buffer.dtype.hasobject:
-        raise TypeError(f"{what}: an array of objects has no bytes to store")
-    elif buffer.flags.c_contiguous:
-        return buffer.reshape(-1).view(np.uint8)
-    raise InvalidError(f"{what}: a buffer is not C-contiguous")

@@ -213,15 +213,13 @@ class Client(Bundles, Caches):
         and opens one anew if it was made again. `out` and `missing` are those of `Table.pull`, as
         dicts by table; one `missing` counts for all.
 
-        A table in `offsets` gives the float32 sum of each bag of its keys, which the nodes add up.
-        A bag has the keys from its offset to the next, as in torch's `EmbeddingBag`.
+        A table in `offsets` gives the float32 sum of each bag of its keys. A bag has the keys from
+        its offset to the next, as in torch's `EmbeddingBag`. The nodes add up large bags.
 
         Raises the error of the first table that failed; its `others` has the rest.
         """
-        if offsets is not None:
-            options: Any = {"out": out, "missing": missing, "deadline": deadline}
-            return self.pull_many_async(keys, offsets=offsets, **options).result()
-        return _mneme.pull_many(self._link, *many.pulls(keys, out, missing), deadline)
+        bags = None if offsets is None else many.offsets(offsets, keys)
+        return _mneme.pull_many(self._link, *many.pulls(keys, out, missing), deadline, bags)
 
     def pull_many_async(
         self,
@@ -233,11 +231,8 @@ class Client(Bundles, Caches):
         offsets: Mapping[Target, Any] | None = None,
     ) -> Call[dict[Target, Any]]:
         """`pull_many` in the background: await it, or take its `result()`."""
-        wanted = many.pulls(keys, out, missing)
-        if offsets is None:
-            return Call(_mneme.begin_pulls(self._link, *wanted, deadline))
-        bags = many.offsets(offsets, wanted[0], out)
-        return Call(_mneme.begin_pulls(self._link, *wanted, deadline, bags))
+        bags = None if offsets is None else many.offsets(offsets, keys)
+        return Call(_mneme.begin_pulls(self._link, *many.pulls(keys, out, missing), deadline, bags))
 
     def push_many(
         self,
@@ -252,17 +247,19 @@ class Client(Bundles, Caches):
 
         The tables' requests to a node share frames and waits for its disk. Returns what each push
         did. `mode`, `step` and `lr` are those of `Table.push`: one for all, or a dict by table.
+        Tables that it names stay open, as for `pull_many`.
 
         The call is not atomic. It raises the error of the first table that failed, whose `others`
         has the rest; each has its `table` and its own `resume()`. All other tables are applied.
         But nothing is sent if a table cannot be opened, or an array has the wrong type or shape.
         """
-        return self._push_all(pushes, many.pushes(self, pushes, mode, step, lr), deadline)
+        return self._push_all(pushes, many.pushes(pushes, mode, step, lr), deadline)
 
     def _push_all(
         self, tables: Iterable[Target], pushes: list[Any], deadline: float | None
     ) -> dict[Target, _mneme.Pushed]:
-        deadline = self._pushes.deferred.wait(self._link, [own[0].name for own in pushes], deadline)
+        names = [many.name(own[0]) for own in pushes]
+        deadline = self._pushes.deferred.wait(self._link, names, deadline)
         return many.collect(tables, _mneme.push_many(self._link, pushes, deadline))
 
     def push_many_async(
@@ -279,7 +276,7 @@ class Client(Bundles, Caches):
         The arrays are copied first: they may be changed at once. It waits for room as
         `Table.push_async` does.
         """
-        wanted = many.pushes(self, pushes, mode, step, lr)
+        wanted = many.with_handles(self, many.pushes(pushes, mode, step, lr))
         return many.Calls(pushes, self._begin_pushes(wanted, deadline))
 
     def _begin_pushes(

@@ -20,7 +20,7 @@ from typing import Any
 
 import numpy as np
 
-from mneme import _mneme, dlpack
+from mneme import _mneme
 from mneme.errors import DeadlineError, MnemeError
 
 #: The memory that is counted for each number or string in a list.
@@ -220,8 +220,8 @@ def _copy(given: Any) -> Any:
     """Copies an argument, so that the caller may change the original."""
     if given is None or isinstance(given, (int, float, str, bytes, np.generic)):
         return given
-    if hasattr(given, "__array__") or dlpack.is_tensor(given):
-        return dlpack.as_array(given).copy()
+    if hasattr(given, "__array__") or _mneme.is_tensor(given):
+        return _mneme.as_array(given).copy()
     if isinstance(given, Mapping):
         return {name: _copy(own) for name, own in given.items()}
     return [_copy(own) for own in given] if isinstance(given, Iterable) else given

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-import numpy as np
-
 from mneme.calls import Call, outcome, raise_first
 from mneme.errors import InvalidError
 from mneme.table import Table
@@ -39,50 +37,43 @@ def pulls(
     return keys, outs, None if missing == "default" else missing
 
 
-def offsets(
-    given: Mapping[Target, Any], keys: Mapping[Target, Any], out: Mapping[Target, Any] | None
-) -> list[list[int] | None]:
+def offsets(given: Mapping[Target, Any], keys: Mapping[Target, Any]) -> list[Any]:
     """Where the bags of each table begin, if its sums are wanted."""
     if not isinstance(given, Mapping):
         raise TypeError(
             f"offsets has type {type(given).__name__}: give a dict with those of each table"
         )
-    found = []
-    for table, own in zip(keys, _each("offsets", given, keys, None)):
-        if own is not None:
-            own = np.asarray(own)
-            if own.ndim != 1 or (own.size and (own.dtype.kind not in "iu" or own.min() < 0)):
-                raise InvalidError(f"offsets: give {table!r} a list of where each bag begins")
-            if out and out.get(table) is not None:
-                raise InvalidError(f"out: the sums of {table!r} come in a new array: leave it out")
-        found.append(None if own is None else own.tolist())
-    return found
+    return _each("offsets", given, keys, None)
 
 
 def pushes(
-    client: Client, given: Mapping[Target, tuple[Any, Any]], mode: Any, step: Any, lr: Any
+    given: Mapping[Target, tuple[Any, Any]], mode: Any, step: Any, lr: Any
 ) -> list[tuple[Any, ...]]:
     """The arguments of each table's push."""
-    tables = _tables(client, given)
-    for table, pair in zip(tables, given.values()):
+    for table, pair in _mapping(given).items():
+        if not isinstance(table, (str, Table)):
+            raise TypeError(f"the dict's key {table!r} is not a table: give a Table or its name")
         if not isinstance(pair, tuple) or len(pair) != 2:
-            raise TypeError(f"the push to table '{table.name}' is not a tuple of keys and values")
+            raise TypeError(f"the push to table '{name(table)}' is not a tuple of keys and values")
     modes = _each("mode", mode, given, "gradient")
     options = zip(modes, _each("step", step, given, None), _each("lr", lr, given, None))
-    return [(table, *pair, *own) for table, pair, own in zip(tables, given.values(), options)]
+    return [(table, *pair, *own) for (table, pair), own in zip(given.items(), options)]
+
+
+def name(table: Table | str) -> str:
+    return table if isinstance(table, str) else table.name
+
+
+def with_handles(client: Client, pushes: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+    """Puts a new handle in place of each name. A background push is not made twice, so it must
+    find the table that has the name now."""
+    return [(_named(client, own) if isinstance(own, str) else own, *rest) for own, *rest in pushes]
 
 
 def _mapping(given: Mapping[Target, Any]) -> Mapping[Target, Any]:
     if not isinstance(given, Mapping):
         raise TypeError(f"{type(given).__name__} is not a dict with an entry for each table")
     return given
-
-
-def _tables(client: Client, given: Mapping[Any, Any]) -> list[Table]:
-    for table in _mapping(given):
-        if not isinstance(table, (str, Table)):
-            raise TypeError(f"the dict's key {table!r} is not a table: give a Table or its name")
-    return [_named(client, table) if isinstance(table, str) else table for table in given]
 
 
 def _named(client: Client, name: str) -> Table:

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays, dlpack
+from mneme import _mneme, arrays
 from mneme.arrays import Array
 from mneme.errors import InvalidError, OutOfRangeError, TableStateError
 
@@ -29,7 +29,7 @@ class _Rows(np.ndarray):
         if array.dtype.fields is not None:
             array = array.view(np.dtype((np.uint8, (array.dtype.itemsize,))))
         is_versioned = max_version is not None and max_version[0] >= 1
-        return _mneme.export_dlpack(array, dlpack.code_of(array.dtype), is_versioned)
+        return _mneme.export_dlpack(array, is_versioned)
 
     def __dlpack_device__(self) -> Any:
         return (1, 0)

@@ -58,6 +58,9 @@ def test_signed_keys_are_their_twos_complement(rows: mneme.Table) -> None:
         ([[1.0]], TypeError),
         ([[1, 2], [3]], mneme.InvalidError),
         ([1, [2]], TypeError),
+        ([[1], 2], TypeError),
+        ([[[[[[[[[1]]]]]]]]], mneme.InvalidError),
+        ([1, 2**64 - 1, 2**70], OverflowError),
         ("12", TypeError),
         (5, TypeError),
         (np.array([1.0]), TypeError),
@@ -137,3 +140,27 @@ def test_arrays_are_read_as_numpy_reads_them(keys: Any, axes: list[int]) -> None
     assert (read.shape, read.dtype, read.flags.c_contiguous) == (turned.shape, np.uint64, True)
     wanted = [int(key) % 2**64 for key in turned.ravel().tolist()]
     assert read.ravel().tolist() == wanted
+
+
+KEYS = st.integers(-(2**63), 2**64 - 1) | hnp.from_dtype(np.dtype("i2")) | st.just(2**64 - 1)
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.lists(st.tuples(KEYS, KEYS), max_size=4), st.sampled_from([list, tuple, iter]))
+def test_nested_lists_of_any_ints_are_read(keys: Any, form: Any) -> None:
+    from mneme import arrays
+
+    wanted = [[int(key) % 2**64 for key in pair] for pair in keys]
+    assert arrays.keys(form(keys)).tolist() == wanted
+
+
+def test_a_list_that_changes_while_it_is_read_gives_the_keys_that_were_there() -> None:
+    from mneme import arrays
+
+    class Clearing:
+        def __index__(self) -> int:
+            keys.clear()
+            return 7
+
+    keys: list[Any] = [1, Clearing(), *range(1000)]
+    assert arrays.keys(keys).tolist() == [1, 7]

@@ -1,4 +1,4 @@
-"""Pulls that name their tables, and background calls on tables that are not open yet."""
+"""Calls that name their tables, and background calls on tables that are not open yet."""
 
 from __future__ import annotations
 
@@ -55,6 +55,41 @@ def test_a_name_follows_its_table_when_that_is_made_again(cluster, name, pull) -
                 until(lambda table=table, keys=keys: table.pull(keys) is None)
         with pytest.raises(mneme.NoTableError, match=name):
             pull(reader, {name: [3]})
+
+
+def test_a_push_by_name_follows_its_table_when_that_is_made_again(cluster, name) -> None:
+    with mneme.connect(cluster.config, deadline=30) as writer:
+        other = writer.create_table(f"{name}-other", dim=1)
+        cases = [
+            ({"kind": "dense", "rows": 2, "dim": 2}, [1]),
+            ({"kind": "dense", "rows": 2, "dim": 2}, [1]),
+            ({"kind": "dense", "rows": 2, "dim": 3}, [1]),
+            ({"kind": "dense", "rows": 9, "dim": 3}, [8]),
+            ({"dim": 3, "key_type": "string"}, ["a"]),
+            ({"dim": 3}, [3]),
+        ]
+        for settings, keys in cases:
+            table, values = cluster.create_table(name, **settings), np.ones((1, settings["dim"]))
+            for _ in range(2):
+                pushes = {other.name: ([1], [[1]]), name: (iter(keys), values)}
+                assert writer.push_many(pushes, mode="add")[name].rows == 1
+            assert table.pull(keys).tolist() == (2 * values).tolist()
+            cluster.drop(name)
+            with pytest.raises(mneme.NoTableError):  # once its node has heard
+                until(lambda table=table, keys=keys: table.pull(keys) is None)
+        assert other.pull([1]).tolist() == [[2 * len(cases)]]
+        with pytest.raises(mneme.NoTableError, match=name):
+            writer.push_many({name: ([3], values)})
+
+
+def test_a_refused_push_by_name_is_not_made_twice(cluster, name) -> None:
+    table = cluster.create_table(name, "dense", rows=4, dim=1, shards=2)
+    cluster.push_many({name: ([0], [[1]])}, mode="add")
+    with pytest.raises(mneme.OutOfRangeError):
+        cluster.push_many({name: ([0, 4], [[1], [1]])}, mode="add")
+    with pytest.raises(mneme.InvalidError, match="shape"):
+        cluster.push_many({name: ([0], [[1, 2]])}, mode="add")
+    assert table.pull([0]).tolist() == [[1]]
 
 
 @both_forms
@@ -196,6 +231,16 @@ def test_a_background_pull_opens_its_table_in_the_background(nodes, hung) -> Non
     assert not any(call.done() for call in calls)
     nodes.processes["meta"].send_signal(signal.SIGCONT)
     assert calls[0].result().tolist() == calls[1].result()["cold"].tolist() == [[3]]
+
+
+def test_only_the_first_push_by_name_needs_the_catalogue(nodes) -> None:
+    with mneme.connect(nodes.config, path="tcp") as client:
+        client.push_many({"mutable": ([77], [[1.0]])})
+        freeze(nodes.processes["meta"])
+        try:
+            assert client.push_many({"mutable": ([77], [[1.0]])}, deadline=2)["mutable"].rows == 1
+        finally:
+            nodes.processes["meta"].send_signal(signal.SIGCONT)
 
 
 def test_a_push_opens_its_table_within_its_deadline(hung) -> None:

@@ -45,21 +45,27 @@ def test_one_node_gives_the_bits_of_a_sum_in_order(client: mneme.Client, name: s
     sums = client.pull_many(dict.fromkeys(tables, ids), offsets=dict.fromkeys(tables, offsets))
     for table in tables:
         assert np.array_equal(sums[table], in_order(rows[table], offsets))
+    bags = dict.fromkeys(tables, [0, 0, 7])
+    few = client.pull_many(dict.fromkeys(tables, ids[:50]), offsets=bags)
+    for table in tables:
+        assert np.array_equal(few[table], in_order(rows[table][:50], [0, 0, 7]))
     one_bag = client.pull_many({source: ids}, offsets={source: [0]})[source]
     assert np.array_equal(one_bag, in_order(rows[source], [0]))
 
 
-def test_each_node_adds_up_its_own_rows(cluster: mneme.Embedded, name: str) -> None:
+def test_each_node_adds_up_its_own_rows_if_that_saves_bytes(cluster, name) -> None:
     table = cluster.create_table(name, dim=1, shards=2)
     nodes = [table.where(key)["node"] for key in range(20)]
     first = (key for key in range(20) if nodes[key] == nodes[0])
     keys = [next(first), next(key for key in range(20) if nodes[key] != nodes[0]), next(first)]
     table.push(keys, [[1e9], [1], [-1e9]], mode="assign")
-    for path, wanted in ("tcp", 1), ("local", 0):
+    # A bag saves 8 bytes.
+    for path, bags, wanted in ("tcp", 2048, 1), ("tcp", 2047, 0), ("local", 2048, 0):
         with mneme.connect(cluster.config, path=path) as client:
-            call = client.pull_many_async({name: keys * 2}, offsets={name: [0, 3]})
-            assert call.result()[name].tolist() == [[wanted]] * 2
-            assert client.stats()["tables"][name]["pulls"]["keys"] == 6
+            arguments = {"keys": {name: keys * bags}, "offsets": {name: range(0, 3 * bags, 3)}}
+            for sums in client.pull_many_async(**arguments).result(), client.pull_many(**arguments):
+                assert sums[name].tolist() == [[wanted]] * bags
+            assert client.stats()["tables"][name]["pulls"]["keys"] == 6 * bags
 
 
 def test_sums_beside_rows_with_each_policy(client: mneme.Client, name: str) -> None:
@@ -98,14 +104,15 @@ def test_wrong_bags_are_refused(client: mneme.Client, name: str) -> None:
 def test_sums_outlast_a_frozen_copy_and_follow_a_publish(tmp_path: pathlib.Path) -> None:
     with Nodes(tmp_path, 2) as nodes, mneme.connect(nodes.config, path="tcp") as client:
         source = client.create_table("source", dim=1, shards=4, replicas=2)
+        bag = {"t": [*range(50)] * 100}
         for value in 1, 2:
             source.push(range(50), np.full((50, 1), value, "f4"), mode="assign")
             client.publish("t", source=source)
-            assert client.pull_many({"t": range(50)}, offsets={"t": [0]})["t"] == 50 * value
+            assert client.pull_many(bag, offsets={"t": [0]})["t"] == 5000 * value
         assert client.describe("t")["replicas"] == 2
         nodes.processes["n0"].send_signal(signal.SIGSTOP)
         for _ in range(5):
-            assert client.pull_many({"t": range(50)}, offsets={"t": [0]})["t"] == 100
+            assert client.pull_many(bag, offsets={"t": [0]})["t"] == 10_000
         nodes.processes["n0"].send_signal(signal.SIGCONT)
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import mneme
 import numpy as np
 import pytest
-from mneme import dlpack
+from mneme import _mneme
 from programs import freeze
 
 
@@ -47,8 +47,8 @@ def test_one_shard_is_one_read_only_array(cluster: mneme.Embedded, name: str) ->
     with publish(cluster, name, rows, shards=1).view() as view:
         assert np.array_equal(view.array, rows) and view.valid
         assert (view.rows, view.stride_bytes, view.planes[0][1:]) == (1000, 24, ("f32", 5))
-        assert dlpack.view(view).ctypes.data == view.array.ctypes.data == view.addresses[0]
-        assert np.array_equal(dlpack.view(view), rows)
+        assert _mneme.view_tensor(view).ctypes.data == view.array.ctypes.data == view.addresses[0]
+        assert np.array_equal(_mneme.view_tensor(view), rows)
         with pytest.raises(ValueError, match="read-only"):
             view.array[0, 0] = 1
         with pytest.raises(ValueError, match="WRITEABLE"):
@@ -137,7 +137,7 @@ def test_a_view_outlasts_its_node() -> None:
 
 def test_an_array_holds_its_version(cluster: mneme.Embedded, name: str) -> None:
     table = publish(cluster, name, rows_of(3), shards=1)
-    exported = dlpack.view(table.view())
+    exported = _mneme.view_tensor(table.view())
     for seed in (4, 5, 6):
         publish(cluster, name, rows_of(seed))
     assert np.array_equal(table.pull(np.arange(1000)), rows_of(6))
