@@ -401,8 +401,7 @@ impl Registration {
         let on_host = range.cast::<u8>().expose_provenance();
         let flags = REGISTER_DEVICEMAP | if is_read_only { REGISTER_READ_ONLY } else { 0 };
         // SAFETY: the range stays mapped until it is unregistered.
-        device
-            .call(|driver| unsafe { driver.cuMemHostRegister_v2(on_host, range.len(), flags) })?;
+        device.call(|cuda| unsafe { cuda.cuMemHostRegister_v2(on_host, range.len(), flags) })?;
         let mut made = Self {
             device,
             on_host,
@@ -411,8 +410,7 @@ impl Registration {
         };
         let address = &mut made.address;
         // SAFETY: the range is registered.
-        device
-            .call(|driver| unsafe { driver.cuMemHostGetDevicePointer_v2(address, on_host, 0) })?;
+        device.call(|cuda| unsafe { cuda.cuMemHostGetDevicePointer_v2(address, on_host, 0) })?;
         Ok(made)
     }
 }
