@@ -5,7 +5,7 @@
 use numpy::{PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
 use pyo3::exceptions::{PyOverflowError, PyTypeError};
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyBytes, PyInt, PyList, PyString, PyTuple};
+use pyo3::types::{PyBool, PyBytes, PyInt, PyList, PySequence, PyString, PyTuple};
 use pyo3::{ffi, intern};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
@@ -72,10 +72,13 @@ fn append<K: Key>(given: &Any<'_>, to: &mut Vec<K>, depth: usize) -> PyResult<Sh
     }
     callbacks::run(py, || {
         let is_tuple = given.is_exact_instance_of::<PyTuple>();
-        if !is_tuple && (tensors::is_tensor(given)? || given.hasattr(intern!(py, "__array__"))?) {
+        let is_text = given.is_instance_of::<PyString>() || given.is_instance_of::<PyBytes>();
+        if !is_tuple
+            && !is_text
+            && (tensors::is_tensor(given)? || given.hasattr(intern!(py, "__array__"))?)
+        {
             return K::append_array(given, to);
         }
-        let is_text = given.is_instance_of::<PyString>() || given.is_instance_of::<PyBytes>();
         if is_text || !given.hasattr(intern!(py, "__iter__"))? {
             let (class, plural) = (given.get_type().name()?, K::PLURAL);
             let line = format!("keys are {class}: give an array or a list of {plural}");
@@ -300,12 +303,13 @@ impl Key for String {
     }
 
     fn is_nested(item: &Any<'_>) -> bool {
-        let is_array = || {
-            item.hasattr(intern!(item.py(), "__array__"))
-                .unwrap_or(false)
+        let py = item.py();
+        let holds_ids = || {
+            item.cast::<PySequence>().is_ok()
+                || item.hasattr(intern!(py, "__array__")).unwrap_or(false)
         };
-        !item.is_instance_of::<PyString>()
-            && (u64::is_nested(item) || callbacks::run(item.py(), is_array))
+        let is_text = item.is_instance_of::<PyString>() || item.is_instance_of::<PyBytes>();
+        !is_text && callbacks::run(py, holds_ids)
     }
 }
 
@@ -315,9 +319,20 @@ fn array_of<'py>(py: Python<'py>, keys: &[u64], shape: &Shape) -> PyResult<Any<'
     Ok(array.into_array().into_any())
 }
 
-/// Integer keys as a new array of uint64.
+/// Integer keys as a plain array of uint64. It shares the memory of an array that has their bits.
 #[pyfunction]
 pub fn key_array<'py>(given: &Any<'py>) -> PyResult<Any<'py>> {
+    let py = given.py();
+    let unsigned = numpy::dtype::<u64>(py);
+    if let Ok(array) = given.cast_exact::<PyUntypedArray>()
+        && array.ndim() > 0
+        && array.is_c_contiguous()
+        && array.is_aligned()
+        && [&unsigned, &numpy::dtype::<i64>(py)].map(|own| array.dtype().is_equiv_to(own))
+            != [false; 2]
+    {
+        return array.call_method1("view", (unsigned,));
+    }
     let mut keys = Vec::new();
     let shape = read_keys(given, &mut keys)?;
     array_of(given.py(), &keys, &shape)

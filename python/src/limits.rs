@@ -33,7 +33,7 @@ pub const SPAN_PER_ID_MAX: u64 = 256;
 /// client's watch of the catalogue.
 pub const NAMES_KEPT: usize = 4096;
 
-/// How long a call by name that has failed asks whether its table was made again. Without a
+/// How long a pull by name that has failed asks whether its table was made again. Without a
 /// catalogue, a wrong key must not take the whole deadline to be reported.
 pub const RECHECK_WITHIN: Duration = Duration::from_secs(1);
 

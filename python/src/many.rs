@@ -1,23 +1,19 @@
 //! Pushes to several tables in one call. `mneme.many` prepares the arguments.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use mneme_client::{ClientError, PushMode, PushReport, PushSettings, TablePush};
+use mneme_client::{ClientError, PushMode, PushSettings, TablePush};
 use mneme_proto::sums::Terms;
 use numpy::{PyReadonlyArray2, PyUntypedArrayMethods};
-use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 use zerocopy::IntoBytes;
 
 use crate::arrays::{Plain, Shape};
 use crate::jobs::{self, Job};
 use crate::keys::Keys;
-use crate::limits::RECHECK_WITHIN;
 use crate::link::Link;
 use crate::log::detached;
-use crate::names::Target;
-use crate::pulling::{is_gone, may_be_outdated};
+use crate::names::{Target, open_now};
 use crate::table::{Opened, Pushed, Table, deadline_of, push_mode, push_settings};
 
 type Any<'py> = Bound<'py, PyAny>;
@@ -59,147 +55,44 @@ impl BagGradients {
 
 struct Push<'py> {
     opened: Arc<Opened>,
-    /// Whether an earlier call has opened it by its name, which may be another table's by now.
-    is_kept: bool,
     keys: Keys,
     mode: PushMode,
     values: Option<Plain<'py>>,
     settings: PushSettings,
 }
 
-/// The time that a call has left, if it was given a deadline.
-#[derive(Clone, Copy)]
-struct Until(Option<Instant>);
-
-impl Until {
-    fn new(py: Python<'_>, deadline: Option<f64>) -> PyResult<Self> {
-        Ok(Self(
-            deadline_of(py, deadline)?.map(|all| Instant::now() + all),
-        ))
-    }
-
-    fn left(self) -> Option<Duration> {
-        self.0
-            .map(|end| end.saturating_duration_since(Instant::now()))
-    }
-}
-
-impl PushArguments<'_> {
-    /// Its table, and whether that was kept from an earlier call with the same name.
-    fn open(&self, link: &Link, until: Until) -> PyResult<(Arc<Opened>, bool)> {
-        let py = self.0.py();
-        match Target::of(&self.0)? {
-            Target::Handle(table) => {
-                table.check_link(py, link)?;
-                Ok((table.opened_within(py, &mut until.left())?, false))
-            }
-            Target::Name(name) => match link.names.open(&link.live_at_once(py)?, &name) {
-                Some(opened) => Ok((opened, true)),
-                None => Ok((open_anew(py, link, &name, until.left())?, false)),
-            },
-        }
-    }
-
-    /// The table that has its name now, if that is another than `kept`. Whatever a push did to
-    /// `kept` went with it, so the push can be made again.
-    fn successor(
-        &self,
-        link: &Link,
-        kept: &Opened,
-        is_gone: bool,
-        until: Until,
-    ) -> PyResult<Option<Arc<Opened>>> {
-        let (py, target) = (self.0.py(), Target::of(&self.0)?);
-        if is_gone {
-            link.names.forget(target.name());
-        }
-        let within = until
-            .left()
-            .map_or(RECHECK_WITHIN, |left| left.min(RECHECK_WITHIN));
-        let within = if is_gone { until.left() } else { Some(within) };
-        match open_anew(py, link, target.name(), within) {
-            Ok(opened) => Ok((opened.id != kept.id).then_some(opened)),
-            Err(error) if !error.is_instance_of::<PyException>(py) => Err(error),
-            Err(_) => Ok(None),
-        }
-    }
-}
-
-fn open_anew(
-    py: Python<'_>,
-    link: &Link,
-    name: &str,
-    deadline: Option<Duration>,
-) -> PyResult<Arc<Opened>> {
-    let opened = Opened::new(py, link, name, link.settings.max_staleness, deadline)?;
-    link.names.keep(name, &opened);
-    Ok(opened)
-}
-
 impl<'py> Push<'py> {
-    fn all(link: &Link, all: &mut [PushArguments<'py>], until: Until) -> PyResult<Vec<Self>> {
-        let tables = all.iter().map(|own| own.open(link, until));
-        let tables = tables.collect::<PyResult<Vec<_>>>()?;
-        let one = |(own, (opened, is_kept)): (&mut PushArguments<'py>, (Arc<Opened>, bool))| {
-            if !is_kept {
-                return Self::new(own, opened, false, until);
+    fn all(
+        py: Python<'py>,
+        link: &Link,
+        all: Vec<PushArguments<'py>>,
+        deadline: Option<f64>,
+    ) -> PyResult<Vec<Self>> {
+        let mut left = deadline_of(py, deadline)?;
+        let targets = all.iter().map(|own| Target::of(&own.0));
+        let tables = open_now(py, link, &targets.collect::<PyResult<Vec<_>>>()?, &mut left)?;
+        let one = |(arguments, opened): (PushArguments<'py>, Arc<Opened>)| {
+            let PushArguments(table, given, mut values, mode, step, lr) = arguments;
+            let fence = table.cast::<Table>().ok().and_then(|own| own.get().fence);
+            let mut keys = Keys::NONE;
+            let mut shape = keys.read(&given, opened.key_type)?;
+            let mut settings = push_settings(step, lr, left).with_fence(fence);
+            if let Some(Ok(bags)) = values.as_ref().map(Bound::cast_exact::<BagGradients>) {
+                let bags = bags.get();
+                settings.terms = Some(Arc::clone(&bags.terms));
+                shape = Shape::of_keys(py, &[bags.bags])?;
+                values = Some(bags.rows.bind(py).clone());
             }
-            // They may have to be read again.
-            if let Some(list) = Keys::list_of_iterator(&own.1)? {
-                own.1 = list;
-            }
-            Self::new(own, Arc::clone(&opened), true, until).or_else(|error| {
-                let newer = own.successor(link, &opened, false, until)?;
-                Self::new(own, newer.ok_or(error)?, false, until)
+            let values = values.map(|values| opened.rows.values_for(&values, &shape));
+            Ok(Self {
+                mode: push_mode(py, mode.as_deref())?,
+                values: values.transpose()?,
+                settings,
+                opened,
+                keys,
             })
         };
-        all.iter_mut().zip(tables).map(one).collect()
-    }
-
-    fn new(
-        PushArguments(table, given, values, mode, step, lr): &PushArguments<'py>,
-        opened: Arc<Opened>,
-        is_kept: bool,
-        until: Until,
-    ) -> PyResult<Self> {
-        let (py, mut values) = (table.py(), values.as_ref());
-        let mut keys = Keys::NONE;
-        let mut shape = keys.read(given, opened.key_type)?;
-        let fence = table.cast::<Table>().ok().and_then(|own| own.get().fence);
-        let mut settings = push_settings(*step, *lr, until.left()).with_fence(fence);
-        if let Some(Ok(bags)) = values.map(Bound::cast_exact::<BagGradients>) {
-            let bags = bags.get();
-            settings.terms = Some(Arc::clone(&bags.terms));
-            shape = Shape::of_keys(py, &[bags.bags])?;
-            values = Some(bags.rows.bind(py));
-        }
-        let values = values.map(|values| opened.rows.values_for(values, &shape));
-        Ok(Self {
-            mode: push_mode(py, mode.as_deref())?,
-            values: values.transpose()?,
-            settings,
-            opened,
-            is_kept,
-            keys,
-        })
-    }
-
-    fn send(py: Python<'py>, all: &[Self]) -> PyResult<Vec<Result<PushReport, ClientError>>> {
-        let Some(first) = all.first() else {
-            return Ok(Vec::new());
-        };
-        let mut lent = Vec::with_capacity(all.len());
-        for push in all {
-            let Self { opened, keys, .. } = push;
-            let values = opened.rows.lend(push.values.as_ref());
-            let one = TablePush::new(opened.table(py)?, push.mode, keys.lend(), values);
-            lent.push(one.settings(push.settings.clone()));
-        }
-        let client = first.opened.live.own(py)?;
-        detached(py, || {
-            client.wait_for_jobs_to_begin();
-            client.push_many(lent)
-        })
+        all.into_iter().zip(tables).map(one).collect()
     }
 
     /// The exception of a push that failed, as a value. An interrupt is raised instead.
@@ -217,34 +110,33 @@ impl<'py> Push<'py> {
 pub fn push_many<'py>(
     py: Python<'py>,
     link: &Link,
-    mut given: Vec<PushArguments<'py>>,
+    pushes: Vec<PushArguments<'py>>,
     deadline: Option<f64>,
 ) -> PyResult<Vec<Any<'py>>> {
-    let until = Until::new(py, deadline)?;
-    let pushes = Push::all(link, &mut given, until)?;
-    let pushed = Push::send(py, &pushes)?;
-    let mut results = Vec::with_capacity(pushes.len());
-    for ((mut push, own), mut pushed) in pushes.into_iter().zip(&given).zip(pushed) {
-        if let Err(error) = &pushed
-            && push.is_kept
-            && may_be_outdated(error)
-            && let Some(newer) = own.successor(link, &push.opened, is_gone(error), until)?
-        {
-            push = match Push::new(own, newer, false, until) {
-                Ok(push) => push,
-                Err(error) => {
-                    results.push(error.into_value(py).into_bound(py).into_any());
-                    continue;
-                }
-            };
-            pushed = Push::send(py, std::slice::from_ref(&push))?.remove(0);
-        }
-        results.push(match pushed {
-            Ok(report) => Pushed::from(report).into_pyobject(py)?.into_any(),
-            Err(error) => push.failure(py, &error)?,
-        });
+    let pushes = Push::all(py, link, pushes, deadline)?;
+    let Some(first) = pushes.first() else {
+        return Ok(Vec::new());
+    };
+    let mut lent = Vec::with_capacity(pushes.len());
+    for push in &pushes {
+        let Push { opened, keys, .. } = push;
+        let values = opened.rows.lend(push.values.as_ref());
+        let one = TablePush::new(opened.table(py)?, push.mode, keys.lend(), values);
+        lent.push(one.settings(push.settings.clone()));
     }
-    Ok(results)
+    let client = first.opened.live.own(py)?;
+    let pushed = detached(py, || {
+        client.wait_for_jobs_to_begin();
+        client.push_many(lent)
+    })?;
+    let results = pushes
+        .iter()
+        .zip(pushed)
+        .map(|(push, pushed)| match pushed {
+            Ok(report) => Ok(Pushed::from(report).into_pyobject(py)?.into_any()),
+            Err(error) => push.failure(py, &error),
+        });
+    results.collect()
 }
 
 /// Begins pushes in the background. Returns the job of each.
@@ -252,11 +144,11 @@ pub fn push_many<'py>(
 pub fn begin_pushes<'py>(
     py: Python<'py>,
     link: &Link,
-    mut given: Vec<PushArguments<'py>>,
+    pushes: Vec<PushArguments<'py>>,
     deadline: Option<f64>,
 ) -> PyResult<Vec<Job>> {
     let mut calls = Vec::new();
-    for push in Push::all(link, &mut given, Until::new(py, deadline)?)? {
+    for push in Push::all(py, link, pushes, deadline)? {
         let (opened, keys) = (push.opened, push.keys);
         let bytes = push.values.as_ref().map_or(0, |own| own.bytes().len());
         crate::errors::check_room(py, 1, bytes)?;

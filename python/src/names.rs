@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -14,10 +14,12 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
+use crate::errors;
 use crate::fork::ProcessLocal;
 use crate::jobs::spawner;
 use crate::limits::NAMES_KEPT;
 use crate::link::{Link, Live};
+use crate::log::detached;
 use crate::table::{Opened, Table};
 
 /// A table that a job is opening. All calls that name it wait for this job. It outlasts their
@@ -69,6 +71,49 @@ impl<'a> Target<'a> {
             Self::Name(name) => Ok(link.names.open(live, name)),
         }
     }
+}
+
+/// Opens the tables of a push, and takes the time for that off `left`. One request asks whether
+/// the names that are kept still mean the same tables. Without it, the other pushes of a call
+/// could be applied although one of its tables is gone, or a push could go to a dropped table.
+pub fn open_now(
+    py: Python<'_>,
+    link: &Link,
+    targets: &[Target<'_>],
+    left: &mut Option<Duration>,
+) -> PyResult<Vec<Arc<Opened>>> {
+    let (began, all) = (Instant::now(), *left);
+    let time = || all.map(|all| all.saturating_sub(began.elapsed()));
+    let live = link.live_at_once(py)?;
+    let kept = Vec::from_iter(targets.iter().map(|target| match target {
+        Target::Name(name) => link.names.open(&live, name),
+        Target::Handle(_) => None,
+    }));
+    let tables = kept.iter().flatten().map(|opened| opened.table(py));
+    let tables = tables.collect::<PyResult<Vec<_>>>()?;
+    let mut confirmed = Vec::new().into_iter();
+    if let Some(first) = kept.iter().flatten().next() {
+        let client = live.own(py)?;
+        let answer = detached(py, || client.confirm_tables(&tables, time()))?;
+        let failed = |error| errors::of_client(py, Some(&first.rows.table), &error);
+        confirmed = answer.map_err(failed)?.into_iter();
+    }
+    let open = |(target, kept): (&Target<'_>, &Option<Arc<Opened>>)| match (target, kept) {
+        (Target::Handle(table), _) => {
+            table.check_link(py, link)?;
+            table.opened_within(py, &mut time())
+        }
+        (Target::Name(_), Some(opened)) if confirmed.next() == Some(true) => Ok(Arc::clone(opened)),
+        (Target::Name(name), _) => {
+            link.names.forget(name);
+            let opened = Opened::new(py, link, name, link.settings.max_staleness, time())?;
+            link.names.keep(name, &opened);
+            Ok(opened)
+        }
+    };
+    let opened = targets.iter().zip(&kept).map(open).collect();
+    *left = time();
+    opened
 }
 
 /// What a name stands for.

@@ -77,6 +77,19 @@ fn is_negated(tensor: &Any<'_>) -> PyResult<bool> {
     tensor.call_method0(intern!(py, "is_neg"))?.is_truthy()
 }
 
+/// Whether a tensor of torch has its storage. FSDP frees storages, and the address of a view is
+/// then its offset alone.
+fn has_memory(tensor: &Any<'_>) -> PyResult<bool> {
+    let py = tensor.py();
+    if !(tensor.call_method0(intern!(py, "storage_offset"))?).is_truthy()? {
+        // Its address is null if it has none.
+        return Ok(true);
+    }
+    let storage = tensor.call_method0(intern!(py, "untyped_storage"));
+    let address = storage.and_then(|own| own.call_method0(intern!(py, "data_ptr")));
+    Ok(address.is_ok_and(|own| own.is_truthy().unwrap_or(false)))
+}
+
 /// A tensor in host memory, which a capsule keeps alive.
 pub struct Shared<'py> {
     capsule: Any<'py>,
@@ -123,7 +136,8 @@ impl<'py> Shared<'py> {
             && !tensor.data.is_null()
             && (tensor.code == INTEGER
                 || !given.getattr(intern!(py, "requires_grad"))?.is_truthy()?)
-            && !is_negated(given)?;
+            && !is_negated(given)?
+            && has_memory(given)?;
         Ok(is_plain.then_some(shared))
     }
 
@@ -140,7 +154,15 @@ impl<'py> Shared<'py> {
                 let line = "the tensor is not in host memory: copy it with .cpu()";
                 return Err(PyTypeError::new_err(line));
             }
-            if Torch::of(given)?.is_none() || !is_negated(given)? {
+            let is_torch = Torch::of(given)?.is_some();
+            let is_strided = || {
+                given
+                    .getattr("layout")
+                    .map(|own| own.to_string() == "torch.strided")
+            };
+            if is_torch && is_strided()? && !has_memory(given)? {
+                Err(PyBufferError::new_err("it has no memory of its own"))
+            } else if !is_torch || !is_negated(given)? {
                 given.call_method0("__dlpack__")
             } else if writes {
                 Err(PyBufferError::new_err("it is a negated view"))

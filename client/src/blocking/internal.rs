@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use mneme_net::Role;
 use mneme_proto::backup::BackupStage;
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::ids::TableId;
+use mneme_proto::map_update::MapUpdate;
 use mneme_proto::schema::TableSpec;
 
 use super::{BundleVersion, Client, Table};
@@ -66,6 +68,31 @@ impl Client {
     #[doc(hidden)]
     pub fn table_within(&self, name: &str, time: Option<Duration>) -> Result<Table, ClientError> {
         self.driver.call(self.open_in_job(name, time))
+    }
+
+    /// Asks the catalogue about many open tables in one request. Returns for each whether it still
+    /// exists, may be read, and has about the shards that this client knows.
+    #[doc(hidden)]
+    pub fn confirm_tables(
+        &self,
+        tables: &[&Table],
+        time: Option<Duration>,
+    ) -> Result<Vec<bool>, ClientError> {
+        let cluster = self.inner.cluster();
+        let (deadline, mut confirmed) = (cluster.deadline(time), Vec::new());
+        // The catalogue may answer for only the first of them.
+        while let left @ [_, ..] = &tables[confirmed.len()..] {
+            let known = |table: &&Table| (table.id(), table.inner.cached().router().revision);
+            let request = CatalogueRequest::UpdateMaps(left.iter().map(known).collect());
+            let updates = match self.driver.call(cluster.ask(request, deadline))? {
+                CatalogueResponse::MapUpdates(updates) if !updates.is_empty() => updates,
+                _ => break,
+            };
+            let updates = updates.iter().take(left.len());
+            confirmed.extend(updates.map(|own| matches!(own, MapUpdate::Delta(_))));
+        }
+        confirmed.resize(tables.len(), false);
+        Ok(confirmed)
     }
 
     /// [`Client::table_within`] for a job: see [`Client::spawner`].

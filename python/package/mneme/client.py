@@ -247,7 +247,6 @@ class Client(Bundles, Caches):
 
         The tables' requests to a node share frames and waits for its disk. Returns what each push
         did. `mode`, `step` and `lr` are those of `Table.push`: one for all, or a dict by table.
-        Tables that it names stay open, as for `pull_many`.
 
         The call is not atomic. It raises the error of the first table that failed, whose `others`
         has the rest; each has its `table` and its own `resume()`. All other tables are applied.

@@ -65,8 +65,7 @@ def name(table: Table | str) -> str:
 
 
 def with_handles(client: Client, pushes: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-    """Puts a new handle in place of each name. A background push is not made twice, so it must
-    find the table that has the name now."""
+    """Puts a handle that is not open yet in place of each name, for a push that may be deferred."""
     return [(_named(client, own) if isinstance(own, str) else own, *rest) for own, *rest in pushes]
 
 

@@ -41,6 +41,7 @@ def install() -> None:
     plugins.wrap(SchedulerConfig, "get_scheduler_cls", _get_scheduler_cls)
     plugins.wrap(Scheduler, "__init__", _build)
     plugins.wrap(Scheduler, "add_request", _add_request)
+    plugins.wrap(Scheduler, "_update_request_as_session", _continue_request)
     plugins.wrap(Scheduler, "schedule", _schedule)
     plugins.wrap(Scheduler, "update_from_output", _update_from_output)
 
@@ -59,6 +60,11 @@ def _build(construct: Callable[..., None], scheduler: Any, *given: Any, **named:
         salts.refuse_stale(
             f"{name} may ignore the cache salt", "use OffloadingConnector or LMCacheMPConnector"
         )
+    options = transfer.kv_connector_extra_config if transfer else {}
+    children = (own.get("kv_connector_extra_config", {}) for own in options.get("connectors", ()))
+    if any(own.get("bidirectional_kv_xfer") for own in (options, *children)):
+        why = "bidirectional_kv_xfer gives a request the blocks of an earlier turn"
+        salts.refuse_stale(why, "remove that option")
     scheduler.mneme_watch = salts.Watch([connect().table(os.environ[VARIABLE])])
     scheduler.mneme_version = scheduler.mneme_watch.version()
 
@@ -87,6 +93,15 @@ def _add_request(add: Callable[[Any, Any], None], scheduler: Any, request: Any) 
         request.block_hashes.clear()
         request.update_block_hashes()
     add(scheduler, request)
+
+
+def _continue_request(update: Callable[..., Any], scheduler: Any, request: Any, more: Any) -> Any:
+    """vLLM resets the limit of a streaming request at each input."""
+    is_taken = update(scheduler, request, more)
+    salt = _version(scheduler).salt
+    if not (salt and request.cache_salt.startswith(salt)):
+        request.prefix_cache_hit_limit = 0
+    return is_taken
 
 
 def _schedule(schedule: Callable[..., Any], scheduler: Any, *given: Any, **named: Any) -> Any:

@@ -75,21 +75,22 @@ def test_a_push_by_name_follows_its_table_when_that_is_made_again(cluster, name)
                 assert writer.push_many(pushes, mode="add")[name].rows == 1
             assert table.pull(keys).tolist() == (2 * values).tolist()
             cluster.drop(name)
-            with pytest.raises(mneme.NoTableError):  # once its node has heard
-                until(lambda table=table, keys=keys: table.pull(keys) is None)
         assert other.pull([1]).tolist() == [[2 * len(cases)]]
         with pytest.raises(mneme.NoTableError, match=name):
             writer.push_many({name: ([3], values)})
 
 
-def test_a_refused_push_by_name_is_not_made_twice(cluster, name) -> None:
-    table = cluster.create_table(name, "dense", rows=4, dim=1, shards=2)
-    cluster.push_many({name: ([0], [[1]])}, mode="add")
-    with pytest.raises(mneme.OutOfRangeError):
-        cluster.push_many({name: ([0, 4], [[1], [1]])}, mode="add")
-    with pytest.raises(mneme.InvalidError, match="shape"):
-        cluster.push_many({name: ([0], [[1, 2]])}, mode="add")
-    assert table.pull([0]).tolist() == [[1]]
+def test_nothing_is_pushed_by_names_if_another_client_has_dropped_one(cluster, name) -> None:
+    other = cluster.create_table(f"{name}-other", dim=1, durability="memory")
+    pushes = dict.fromkeys([other.name, name], ([1], [[1]]))
+    with mneme.connect(cluster.config, deadline=30) as writer:
+        for _ in range(10):
+            cluster.create_table(name, dim=1, durability="memory")
+            writer.push_many(pushes, mode="add")
+            cluster.drop(name)
+            with pytest.raises(mneme.NoTableError):
+                writer.push_many(pushes, mode="add")
+    assert other.pull([1]).tolist() == [[10]]
 
 
 @both_forms
@@ -231,16 +232,6 @@ def test_a_background_pull_opens_its_table_in_the_background(nodes, hung) -> Non
     assert not any(call.done() for call in calls)
     nodes.processes["meta"].send_signal(signal.SIGCONT)
     assert calls[0].result().tolist() == calls[1].result()["cold"].tolist() == [[3]]
-
-
-def test_only_the_first_push_by_name_needs_the_catalogue(nodes) -> None:
-    with mneme.connect(nodes.config, path="tcp") as client:
-        client.push_many({"mutable": ([77], [[1.0]])})
-        freeze(nodes.processes["meta"])
-        try:
-            assert client.push_many({"mutable": ([77], [[1.0]])}, deadline=2)["mutable"].rows == 1
-        finally:
-            nodes.processes["meta"].send_signal(signal.SIGCONT)
 
 
 def test_a_push_opens_its_table_within_its_deadline(hung) -> None:

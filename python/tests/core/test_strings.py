@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import json
 import pathlib
 from typing import Any
@@ -54,3 +55,13 @@ def test_a_folder_of_float64(cluster: mneme.Embedded, name: str, tmp_path: pathl
         cluster.import_file(name, tmp_path, create=True)
     cluster.import_file(name, tmp_path, create=True, cast=np.float16)
     assert cluster.table(name).pull(["c", "a"]).tolist() == [[2.5], [0.5]]
+
+
+def test_any_sequences_nest_and_one_string_of_numpy_is_no_array() -> None:
+    nested = [collections.deque(["a", "b"]), np.array(["c", "d"]), ("e", "f")]
+    assert np.array_equal(
+        mneme.string_keys(nested),
+        mneme.string_keys("a b c d e f".split()).reshape(3, 2),
+    )
+    with pytest.raises(TypeError, match="list of str"):
+        mneme.string_keys(np.str_("ab"))

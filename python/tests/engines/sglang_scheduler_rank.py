@@ -102,6 +102,12 @@ class Rank(sglang_rank.Rank):
             seed = utils.get_storage_hash_str(key, None, BLOCK)
         return [seed, lmcache.UnifiedLMCacheMPConnector.build_cache_salt(None, key.extra_key)]
 
+    def limit_of_a_streaming_turn(self, number: int) -> int:
+        """How many tokens the first turn of a streaming session may read from the cache."""
+        request = self.requests[number]
+        request.session = SimpleNamespace(streaming=True, session_id="s")
+        return request._compute_max_prefix_len(len(request.origin_input_ids))
+
     def keeps_session(self, first: int, second: int) -> bool:
         """Whether one request gets the blocks that another has left in a streaming session."""
         sessions, request = StreamingSession(mock.MagicMock(page_size=1)), self.requests[second]

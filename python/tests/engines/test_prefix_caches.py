@@ -149,8 +149,39 @@ def test_a_streaming_session_of_sglang_gives_up_its_old_blocks(engines, name, pu
     assert not serve("keeps_session", first, serve("add", PROMPT))
 
 
+def test_a_streaming_turn_of_sglang_that_waits_during_a_switch_reads_no_cache(
+    engines, name, publish
+):
+    serve = engines("sglang")
+    serve("start", name)
+    first, second, third = (serve("add", PROMPT) for _ in range(3))
+    assert serve("limit_of_a_streaming_turn", third) == FOUND
+    serve.switch(publish, name)
+    assert serve("limit_of_a_streaming_turn", third) == 0
+    assert not serve("keeps_session", first, second)
+
+
+def test_more_input_does_not_open_the_old_cache_to_a_request_of_vllm(engines, name, publish):
+    serve = engines("vllm")
+    serve("start", name)
+    number = serve("add", PROMPT)
+    assert serve("limit_after_more_input", number) is None
+    serve.switch(publish, name)
+    assert serve("limit_after_more_input", number) == 0
+
+
+BOTH_WAYS = {"bidirectional_kv_xfer": True}
+CHILD = {"kv_connector": "NixlConnector", "kv_connector_extra_config": BOTH_WAYS}
+
+
 @pytest.mark.parametrize(
-    ("engine", "tier"), [("vllm", "LMCacheConnectorV1"), ("sglang", {"enable_flexkv": True})]
+    ("engine", "tier"),
+    [
+        ("vllm", "LMCacheConnectorV1"),
+        ("vllm", ("NixlConnector", BOTH_WAYS)),
+        ("vllm", ("MultiConnector", {"connectors": [CHILD]})),
+        ("sglang", {"enable_flexkv": True}),
+    ],
 )
 def test_a_tier_that_ignores_salts_must_be_accepted(engines, name, publish, engine, tier):
     with pytest.raises(mneme.InvalidError, match=f"{ACCEPT}=1"):

@@ -22,7 +22,7 @@ from vllm.v1.request import Request
 BLOCK = 4
 
 
-def scheduler(connector: str | None = None) -> Any:
+def scheduler(connector: Any = None) -> Any:
     config = VllmConfig()
     config.model_config = mock.MagicMock(max_model_len=64, is_encoder_decoder=False)
     config.model_config.configure_mock(uses_mrope=False, is_diffusion=False)
@@ -31,7 +31,10 @@ def scheduler(connector: str | None = None) -> Any:
     policy = caches.ManagerConfig(FullAttentionManager, FullAttentionManager.Params())
     groups = caches.KVCacheConfig(500, [], [caches.KVCacheGroup({"layer": spec}, policy, BLOCK)])
     if connector:
-        config.kv_transfer_config = KVTransferConfig(kv_connector=connector, kv_role="kv_both")
+        name, options = (connector, {}) if isinstance(connector, str) else connector
+        config.kv_transfer_config = KVTransferConfig(
+            kv_connector=name, kv_role="kv_both", kv_connector_extra_config=options
+        )
     without_media = mock.Mock(supports_multimodal_inputs=lambda _: False)
     config.model_config.supports_multimodal_inputs = False
     with mock.patch("vllm.v1.core.sched.scheduler.KVConnectorFactory"):
@@ -39,7 +42,7 @@ def scheduler(connector: str | None = None) -> Any:
 
 
 class Rank(vllm_rank.Rank):
-    def start(self, table: str, connector: str | None = None, **environment: str) -> None:
+    def start(self, table: str, connector: Any = None, **environment: str) -> None:
         os.environ["MNEME_ENGRAM_TABLE"] = table
         kv_cache_utils.init_none_hash(sha256)
         with mock.patch.dict(os.environ, environment):
@@ -75,6 +78,14 @@ class Rank(vllm_rank.Rank):
             output = ModelRunnerOutput(req_ids=ids, sampled_token_ids=[[0] for _ in ids])
             self.scheduler.update_from_output(step, output)
         return self.hits
+
+    def limit_after_more_input(self, number: int) -> int | None:
+        """How many tokens a streaming request may read from the cache after its next input."""
+        request = self.requests[number]
+        update = mock.Mock(prompt_token_ids=[1], mm_features=None, arrival_time=0.0, max_tokens=1)
+        update.sampling_params = request.sampling_params
+        assert self.scheduler._update_request_as_session(request, update)
+        return request.prefix_cache_hit_limit
 
     def names(self, number: int) -> list[Any]:
         """What the names of a request's first block in mneme's tier and in LMCache are made of."""

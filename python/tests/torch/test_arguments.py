@@ -47,6 +47,14 @@ def test_tensors_that_are_no_keys_are_refused(table, keys, why):
         table.pull(keys())
 
 
+def test_a_view_of_a_freed_storage_is_refused(table):
+    whole = torch.arange(20)
+    keys = whole[10:]
+    whole.untyped_storage().resize_(0)
+    with pytest.raises(TypeError, match="no memory"):
+        table.pull(keys)
+
+
 def test_a_negated_view_has_the_values_that_torch_shows(table):
     values = torch.tensor([[1 + 2j, 3 + 4j]]).conj().imag
     keys = torch._neg_view(torch.tensor([3]))

@@ -156,17 +156,23 @@ def _max_prefix_len(compute: Callable[[Any, int], int], request: Any, length: in
 
     They keep their salt, because their blocks may be on the way from a storage.
     """
-    is_outdated = request.mneme_salt not in (None, _state.version.salt)
-    # Such a request may have borrowed the blocks of its session already.
+    # A turn of a streaming session cannot give back the blocks that it has borrowed.
     is_streaming = request.session is not None and request.session.streaming
-    return 0 if is_outdated and not is_streaming else compute(request, length)
+    has_borrowed = is_streaming and request.kv.holds_kv
+    return 0 if _is_outdated(request) and not has_borrowed else compute(request, length)
+
+
+def _is_outdated(request: Any) -> bool:
+    return request.mneme_salt not in (None, _state.version.salt)
 
 
 def _match_session(match: Callable[[Any, Any], Any], sessions: Any, wanted: Any) -> Any:
     """A streaming session would lend its blocks to a request with any salt."""
-    slot = sessions.find_active_slot(wanted.req)
-    if slot is not None and slot.tree_namespace[0] != wanted.req.extra_key:
-        sessions.release_session(wanted.req.session.session_id)
+    request = wanted.req
+    slot = sessions.find_active_slot(request)
+    if slot is not None and request.kv is not slot.kv:
+        if _is_outdated(request) or slot.tree_namespace[0] != request.extra_key:
+            sessions.release_session(request.session.session_id)
     return match(sessions, wanted)
 
 
