@@ -61,7 +61,7 @@ def test_any_sequences_nest_and_one_string_of_numpy_is_no_array() -> None:
     nested = [collections.deque(["a", "b"]), np.array(["c", "d"]), ("e", "f")]
     assert np.array_equal(
         mneme.string_keys(nested),
-        mneme.string_keys("a b c d e f".split()).reshape(3, 2),
+        mneme.string_keys(list("abcdef")).reshape(3, 2),
     )
     with pytest.raises(TypeError, match="list of str"):
         mneme.string_keys(np.str_("ab"))

@@ -170,9 +170,9 @@ def _match_session(match: Callable[[Any, Any], Any], sessions: Any, wanted: Any)
     """A streaming session would lend its blocks to a request with any salt."""
     request = wanted.req
     slot = sessions.find_active_slot(request)
-    if slot is not None and request.kv is not slot.kv:
-        if _is_outdated(request) or slot.tree_namespace[0] != request.extra_key:
-            sessions.release_session(request.session.session_id)
+    would_lend = slot is not None and request.kv is not slot.kv
+    if would_lend and (_is_outdated(request) or slot.tree_namespace[0] != request.extra_key):
+        sessions.release_session(request.session.session_id)
     return match(sessions, wanted)
 
 
