@@ -296,7 +296,8 @@ def members(cls: type) -> Iterator[tuple[str, Any]]:
     listed = {name: own for base in reversed(owners) for name, own in sorted(vars(base).items())}
     for name, member in listed.items():
         is_member = inspect.isroutine(member) or inspect.isdatadescriptor(member)
-        if is_member and not name.startswith("_") and name not in hidden:
+        is_public = name == "__call__" or not name.startswith("_")
+        if is_member and is_public and name not in hidden:
             yield name, member
 
 

@@ -45,6 +45,9 @@ static void two_tables_in_a_graph(void *stream) {
     OK(mneme_gpu_lookup_open(sources, 2, WITH(gpu_options, .flags = MNEME_GPU_CHECKED), &lookup));
     CHECK(way_of(lookup, 0) == MNEME_GPU_WAY_DIRECT && way_of(lookup, 1) == MNEME_GPU_WAY_ORDERED);
 
+    mneme_gpu_out overlapping = {.rows = spaced, .outer_stride = sizeof(float), .source = 1};
+    FAILS(INVALID, "overlap", mneme_gpu_lookup_run(lookup, stream, ids, NULL, &overlapping, 1));
+
     void *graph, *replay;
     cu("cuStreamBeginCapture_v2", stream, 0, 0);
     OK(mneme_gpu_lookup_begin(lookup, stream, ids, &entries));

@@ -77,7 +77,11 @@ impl<T> ProcessLocal<T> {
 
 #[cold]
 fn forked(py: Python<'_>) -> PyErr {
-    errors::plain(py, "MnemeError", "the process was forked during this call")
+    errors::plain(
+        py,
+        "MnemeError",
+        "the process was forked during this call, or after this object was made: make it anew",
+    )
 }
 
 impl<T> Drop for ProcessLocal<T> {

@@ -2,6 +2,8 @@
 
 #![allow(unsafe_code)]
 
+use std::cell::Cell;
+
 use numpy::{PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
 use pyo3::exceptions::{PyOverflowError, PyTypeError};
 use pyo3::prelude::*;
@@ -12,7 +14,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 use crate::arrays::{Plain, Shape};
 use crate::callbacks;
 use crate::errors::{check_room, invalid};
-use crate::limits::{KEY_AXES_MAX, KEY_COPY_BYTES, STRING_COPY_BYTES};
+use crate::limits::{KEY_AXES_MAX, KEY_COPY_BYTES, STRING_BYTES_KEPT, STRING_COPY_BYTES};
 use crate::tensors::{self, Shared};
 
 type Any<'py> = Bound<'py, PyAny>;
@@ -67,7 +69,7 @@ fn append<K: Key>(given: &Any<'_>, to: &mut Vec<K>, depth: usize) -> PyResult<Sh
     if let Ok(list) = given.cast_exact::<PyList>() {
         return append_list(list, to, depth);
     }
-    if given.is_instance_of::<PyUntypedArray>() {
+    if tensors::is_plain_torch(given) || given.is_instance_of::<PyUntypedArray>() {
         return K::append_array(given, to);
     }
     callbacks::run(py, || {
@@ -271,6 +273,19 @@ fn not_a_key(item: &Any<'_>, advice: &str) -> PyErr {
     PyTypeError::new_err(format!("a key is {shown:.60}: {advice}"))
 }
 
+thread_local! {
+    /// The strings of this thread's last pull. Allocating them would take as long as the pull.
+    static SPARE: Cell<Vec<String>> = const { Cell::new(Vec::new()) };
+}
+
+/// Keeps the memory of string ids for this thread's next call.
+pub fn give_back(ids: Vec<String>) {
+    let bytes = || ids.iter().map(String::capacity).sum::<usize>();
+    if !ids.is_empty() && ids.len() * STRING_COPY_BYTES + bytes() <= STRING_BYTES_KEPT {
+        SPARE.set(ids);
+    }
+}
+
 impl Key for String {
     const PLURAL: &str = "str";
 
@@ -279,7 +294,7 @@ impl Key for String {
         let mut bytes = (to.len() + list.len()) * STRING_COPY_BYTES;
         check_room(py, 1, bytes)?;
         to.reserve(list.len());
-        let mut checked = bytes;
+        let (mut checked, mut spare) = (bytes, SPARE.take());
         for item in list {
             let id = item.cast::<PyString>();
             let id = id.map_err(|_| not_a_key(&item, "the table has string ids"))?;
@@ -289,8 +304,11 @@ impl Key for String {
                 checked = 2 * bytes;
                 check_room(py, 1, checked)?;
             }
-            to.push(id.to_owned());
+            let own = to.push_mut(spare.pop().unwrap_or_default());
+            own.clear();
+            own.push_str(id);
         }
+        SPARE.set(spare);
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use pyo3::types::{PyIterator, PyList};
 use crate::arrays::Shape;
 use crate::callbacks;
 use crate::errors::is_bad_argument;
-use crate::key_reader::{append_keys, read_keys};
+use crate::key_reader::{self, append_keys, read_keys};
 
 /// The keys of one call.
 #[derive(Debug, Clone, Default)]
@@ -201,6 +201,11 @@ impl ManyKeys {
             }
             read => read,
         }
+    }
+
+    /// Lets this thread's next call use their memory.
+    pub fn give_back(self) {
+        key_reader::give_back(self.strings);
     }
 
     pub const fn len(&self) -> usize {

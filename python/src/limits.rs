@@ -18,6 +18,9 @@ pub const LOOKUP_BYTES_PER_ID: usize = 64;
 /// The largest key buffer, in keys, that a thread keeps for its next call. A larger one is freed.
 pub const KEYS_KEPT: usize = 1 << 20;
 
+/// The most memory of string ids that a thread keeps for its next call.
+pub const STRING_BYTES_KEPT: usize = 4 << 20;
+
 /// How often a thread that waits for a background call looks for signals: as often as the client
 /// does (`mneme_client::limits::INTERRUPT_EVERY`).
 pub const SIGNALS_EVERY: Duration = mneme_client::limits::INTERRUPT_EVERY;

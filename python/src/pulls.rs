@@ -237,6 +237,7 @@ fn pull_open(
             failures(client.pull_many_into(lent, &mut Vec::new()))
         }
     })?;
+    keys.give_back();
     if (failed.iter()).any(|(_, error)| matches!(error, ClientError::Interrupted)) {
         return Err(errors::of_client(py, None, &ClientError::Interrupted));
     }

@@ -23,7 +23,7 @@ use crate::errors;
 use crate::files::{from_json, json};
 use crate::fork::ProcessLocal;
 use crate::jobs::Job;
-use crate::key_reader::read_key;
+use crate::key_reader::{self, read_key};
 use crate::keys::Keys;
 use crate::limits::{COPIED_BYTES_MAX, DEADLINE_MAX_S, KEYS_KEPT};
 use crate::link::{Link, Live};
@@ -49,8 +49,11 @@ struct Buffers {
 }
 
 impl Buffers {
-    fn give_back(self) {
-        if self.keys.strings.is_none() && self.keys.numbers.capacity() <= KEYS_KEPT {
+    fn give_back(mut self) {
+        if let Some(ids) = self.keys.strings.take() {
+            key_reader::give_back(ids);
+        }
+        if self.keys.numbers.capacity() <= KEYS_KEPT {
             BUFFERS.set(self);
         }
     }

@@ -36,14 +36,18 @@ struct Exchange {
 struct Torch {
     class: Py<PyType>,
     increment_version: Py<PyAny>,
+    /// Two methods of the class. Looking them up would take as long as their calls.
+    is_neg: Py<PyAny>,
+    storage_offset: Py<PyAny>,
     /// Releases before 2.10 have none.
     exchange: Option<&'static Exchange>,
 }
 
+static TORCH: PyOnceLock<Torch> = PyOnceLock::new();
+
 impl Torch {
     /// torch, if `given` is one of its tensors. It is never imported for anything else.
     fn of(given: &Any<'_>) -> PyResult<Option<&'static Self>> {
-        static TORCH: PyOnceLock<Torch> = PyOnceLock::new();
         let py = given.py();
         if TORCH.get(py).is_none() && !given.hasattr(intern!(py, "__torch_dispatch__"))? {
             return Ok(None);
@@ -64,30 +68,50 @@ impl Torch {
         });
         let graph = py.import("torch.autograd.graph")?;
         Ok(Self {
+            is_neg: class.getattr("is_neg")?.unbind(),
+            storage_offset: class.getattr("storage_offset")?.unbind(),
             class: class.cast_into()?.unbind(),
             increment_version: graph.getattr("increment_version")?.unbind(),
             exchange: exchange.filter(|own: &&Exchange| own.version[0] == 1),
         })
     }
-}
 
-/// Whether torch negates a tensor's elements as it reads them. DLPack cannot say that.
-fn is_negated(tensor: &Any<'_>) -> PyResult<bool> {
-    let py = tensor.py();
-    tensor.call_method0(intern!(py, "is_neg"))?.is_truthy()
-}
-
-/// Whether a tensor of torch has its storage. FSDP frees storages, and the address of a view is
-/// then its offset alone.
-fn has_memory(tensor: &Any<'_>) -> PyResult<bool> {
-    let py = tensor.py();
-    if !(tensor.call_method0(intern!(py, "storage_offset"))?).is_truthy()? {
-        // Its address is null if it has none.
-        return Ok(true);
+    /// Whether it negates a tensor's elements as it reads them. DLPack cannot say that.
+    fn negates(&self, tensor: &Any<'_>) -> PyResult<bool> {
+        is_true(&self.is_neg, tensor)
     }
-    let storage = tensor.call_method0(intern!(py, "untyped_storage"));
-    let address = storage.and_then(|own| own.call_method0(intern!(py, "data_ptr")));
-    Ok(address.is_ok_and(|own| own.is_truthy().unwrap_or(false)))
+
+    /// Whether a tensor has its storage. FSDP frees storages, and the address of a view is then its
+    /// offset alone.
+    fn has_memory(&self, tensor: &Any<'_>) -> PyResult<bool> {
+        let py = tensor.py();
+        if !is_true(&self.storage_offset, tensor)? {
+            // Its address is null if it has none.
+            return Ok(true);
+        }
+        let storage = tensor.call_method0(intern!(py, "untyped_storage"));
+        let address = storage.and_then(|own| own.call_method0(intern!(py, "data_ptr")));
+        Ok(address.is_ok_and(|own| own.is_truthy().unwrap_or(false)))
+    }
+}
+
+/// Calls a method of a tensor, without the tuple of arguments that `call1` makes.
+fn is_true(method: &Py<PyAny>, tensor: &Any<'_>) -> PyResult<bool> {
+    let end = std::ptr::null_mut::<ffi::PyObject>();
+    // SAFETY: the objects are live, the GIL is held, and null ends the arguments. The result is a
+    // new reference, or null.
+    let result = unsafe {
+        let result = ffi::PyObject_CallFunctionObjArgs(method.as_ptr(), tensor.as_ptr(), end);
+        Bound::from_owned_ptr_or_err(tensor.py(), result)
+    };
+    result?.is_truthy()
+}
+
+/// Whether this is of the class `torch.Tensor` itself. It is false until one tensor has been seen.
+#[inline]
+pub fn is_plain_torch(given: &Any<'_>) -> bool {
+    let torch = TORCH.get(given.py());
+    torch.is_some_and(|torch| given.get_type_ptr().cast() == torch.class.as_ptr())
 }
 
 /// A tensor in host memory, which a capsule keeps alive.
@@ -109,11 +133,8 @@ impl<'py> Shared<'py> {
             unsafe { Versioned::release(ffi::PyCapsule_GetPointer(capsule, NAME.as_ptr()).cast()) }
         }
         let py = given.py();
-        if given.is_instance_of::<PyUntypedArray>() {
-            return Ok(None);
-        }
-        let torch = Torch::of(given)?.filter(|torch| given.get_type().is(&torch.class));
-        let Some(exchange) = torch.and_then(|torch| torch.exchange) else {
+        let torch = TORCH.get(py).filter(|_| is_plain_torch(given));
+        let Some((torch, exchange)) = torch.and_then(|own| Some((own, own.exchange?))) else {
             return Ok(None);
         };
         let mut export = std::ptr::null_mut();
@@ -136,8 +157,8 @@ impl<'py> Shared<'py> {
             && !tensor.data.is_null()
             && (tensor.code == INTEGER
                 || !given.getattr(intern!(py, "requires_grad"))?.is_truthy()?)
-            && !is_negated(given)?
-            && has_memory(given)?;
+            && !torch.negates(given)?
+            && torch.has_memory(given)?;
         Ok(is_plain.then_some(shared))
     }
 
@@ -154,15 +175,17 @@ impl<'py> Shared<'py> {
                 let line = "the tensor is not in host memory: copy it with .cpu()";
                 return Err(PyTypeError::new_err(line));
             }
-            let is_torch = Torch::of(given)?.is_some();
+            let Some(torch) = Torch::of(given)? else {
+                return given.call_method0("__dlpack__");
+            };
             let is_strided = || {
                 given
                     .getattr("layout")
                     .map(|own| own.to_string() == "torch.strided")
             };
-            if is_torch && is_strided()? && !has_memory(given)? {
+            if is_strided()? && !torch.has_memory(given)? {
                 Err(PyBufferError::new_err("it has no memory of its own"))
-            } else if !is_torch || !is_negated(given)? {
+            } else if !torch.negates(given)? {
                 given.call_method0("__dlpack__")
             } else if writes {
                 Err(PyBufferError::new_err("it is a negated view"))
@@ -268,7 +291,8 @@ impl<'py> Shared<'py> {
 #[pyfunction]
 pub fn is_tensor(given: &Any<'_>) -> PyResult<bool> {
     let py = given.py();
-    Ok(!given.is_instance_of::<PyUntypedArray>() && given.hasattr(intern!(py, "__dlpack__"))?)
+    Ok(is_plain_torch(given)
+        || !given.is_instance_of::<PyUntypedArray>() && given.hasattr(intern!(py, "__dlpack__"))?)
 }
 
 /// The array of a tensor's memory.

@@ -214,6 +214,14 @@ impl Out {
                 && inner_stride < 1 << 32,
             "the output's strides must be multiples of {alignment}, and the inner one below 4 GiB"
         );
+        let axes = [
+            (input.keys > inner, outer_stride),
+            (inner > 1, inner_stride),
+        ];
+        require!(
+            !(axes.iter()).any(|&(is_used, stride)| is_used && stride < row_bytes.into()),
+            "the output's rows would overlap: give strides of at least {row_bytes} B"
+        );
         let is_stored =
             plan.source.scale == Number::Absent as u32 && plan.source.code == self.form as u32;
         let is_copy = is_stored && alignment > 1;

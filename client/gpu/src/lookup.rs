@@ -273,6 +273,7 @@ impl Lookup {
 
     unsafe fn start(&self, stream: Stream, call: &mut Call, stages: u32) -> Result<(), GpuError> {
         self.check()?;
+        self.shared.check_open()?;
         let mut tickets = lock(&self.host.tickets);
         require!(
             !tickets.is_pending,
@@ -313,8 +314,16 @@ impl Lookup {
                     self.launch(stream, call, ASK)?;
                     stages = WAIT | GATHER;
                 }
-                if stages != ASK && call.output_count > 0 {
-                    slot.wait_on_host(stream)?;
+                let is_interrupted = || self.shared.client.is_interrupted();
+                if stages != ASK
+                    && call.output_count > 0
+                    && !slot.wait_on_host(stream, is_interrupted)?
+                {
+                    // Without outputs, the end of a lookup cancels it.
+                    call.output_count = 0;
+                    self.launch(stream, call, stages)?;
+                    let table = self.shared.tables[0].spec().name.clone();
+                    return Err(GpuError::pull(table, ClientError::Interrupted));
                 }
             }
             if let Some(graph) = graph {

@@ -13,7 +13,7 @@ use mneme_client::{PullOptions, SwitchListener, TablePull};
 use mneme_host::sync::lock;
 
 use crate::abi::cause;
-use crate::error::GpuError;
+use crate::error::{GpuError, require};
 use crate::limits::{BUSY_POLL, IDLE_POLL, SPIN, TERM, TICK, YIELD_MAX};
 use crate::slot::Slot;
 use crate::timer::Timer;
@@ -36,6 +36,15 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
+    /// A closed client may still read rows in place, but only until the next publish.
+    pub(crate) fn check_open(&self) -> Result<(), GpuError> {
+        require!(
+            !self.client.is_closed(),
+            "the client of this lookup is closed: close it only after the last lookup or replay"
+        );
+        Ok(())
+    }
+
     /// The error of the last lookup that has failed.
     pub(crate) fn last_failure(&self) -> GpuError {
         let [why, source, id] = self.slot.mailbox().cause();
@@ -209,9 +218,9 @@ impl Server {
         }
         let failures = mailbox.failures();
         if std::mem::replace(&mut self.failures_logged, failures) != failures {
-            let error = self.shared.last_failure();
-            if !(self.shared.traps && matches!(error, GpuError::Pull { .. })) {
-                self.log(&error);
+            let is_logged = self.shared.traps && mailbox.cause()[0] == cause::FAILED;
+            if !is_logged {
+                self.log(&self.shared.last_failure());
             }
         }
     }
@@ -224,12 +233,15 @@ impl Server {
                 "mneme: a lookup without a check fails, which ends the CUDA context: {error}"
             );
         } else {
-            tracing::warn!(%error, "a lookup on the GPU has failed, so its rows are NaN or zeros");
+            tracing::warn!("a lookup on the GPU has failed, so its rows are NaN or zeros: {error}");
         }
     }
 
     /// Fills the answer to a request. Returns false if it has no rows.
     fn pull(&mut self, number: u64) -> bool {
+        if let Err(error) = self.shared.check_open() {
+            return self.fail(error);
+        }
         let Shared {
             slot,
             tables,
@@ -277,13 +289,7 @@ impl Server {
         (self.shared.pulls).fetch_add(u64::from(!results.is_empty()), Ordering::Relaxed);
         for ((source, keys, rows), result) in asked.into_iter().zip(results) {
             if let Err(error) = result {
-                let error = GpuError::pull(tables[source].spec().name.clone(), error);
-                if self.shared.traps {
-                    // After the answer there may be no time for it.
-                    self.log(&error);
-                }
-                *lock(&self.shared.pull_error) = Some(error);
-                return false;
+                return self.fail(GpuError::pull(tables[source].spec().name.clone(), error));
             }
             spread(
                 rows,
@@ -293,6 +299,16 @@ impl Server {
             );
         }
         true
+    }
+
+    /// Keeps the reason why a request gets no rows, and returns false.
+    fn fail(&self, error: GpuError) -> bool {
+        if self.shared.traps {
+            // After the answer there may be no time for it.
+            self.log(&error);
+        }
+        *lock(&self.shared.pull_error) = Some(error);
+        false
     }
 }
 

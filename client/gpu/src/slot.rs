@@ -13,7 +13,9 @@ use crate::abi::{self, ASK, Call, GATHER, STATE_BYTES};
 use crate::arrays::{Count, Ids, Out};
 use crate::device::{Buffer, Device, Launch, OwnStream, Registration, Stream};
 use crate::error::{GpuError, require};
-use crate::limits::{BLOCK_THREADS, BUSY_POLL, GATHER_THREADS, ONE_BLOCK_WORDS, SOURCES_MAX};
+use crate::limits::{
+    BLOCK_THREADS, BUSY_POLL, GATHER_THREADS, IDLE_POLL, ONE_BLOCK_WORDS, SOURCES_MAX, TICK,
+};
 use crate::mailbox::Mailbox;
 use crate::source::Plan;
 
@@ -229,18 +231,31 @@ impl Slot {
     }
 
     /// Waits on the host until the stream's request has its answer, or the deadline has passed.
+    /// Returns false if it was interrupted.
     ///
     /// # Safety
     /// The stream exists.
-    pub(crate) unsafe fn wait_on_host(&self, stream: Stream) -> Result<(), GpuError> {
+    pub(crate) unsafe fn wait_on_host(
+        &self,
+        stream: Stream,
+        is_interrupted: impl Fn() -> bool,
+    ) -> Result<bool, GpuError> {
         // SAFETY: the caller's.
         unsafe { self.device.synchronize(stream)? };
         let begun = Instant::now();
         let deadline = Duration::from_nanos(self.template.deadline_ns);
         while self.mailbox().request().is_some() && begun.elapsed() < deadline {
-            std::thread::sleep(BUSY_POLL);
+            // Asking takes Python's GIL, so a short wait does not.
+            if begun.elapsed() > TICK && is_interrupted() {
+                return Ok(false);
+            }
+            std::thread::sleep(if begun.elapsed() > TICK {
+                IDLE_POLL
+            } else {
+                BUSY_POLL
+            });
         }
-        Ok(())
+        Ok(true)
     }
 }
 

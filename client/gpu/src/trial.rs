@@ -97,7 +97,7 @@ impl Trial {
         self.gives(expected, || {
             self.launch(ASK)?;
             // SAFETY: the trial owns the stream.
-            unsafe { self.slot.wait_on_host(self.stream.stream())? };
+            unsafe { self.slot.wait_on_host(self.stream.stream(), || false)? };
             self.launch(WAIT | GATHER)
         })
     }

@@ -21,6 +21,12 @@ impl Client {
     pub fn is_interrupted(&self) -> bool {
         self.driver.interrupts.shall_end()
     }
+
+    /// Whether the client was closed, and so hears of no change any more.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.inner.cluster().is_closed()
+    }
 }
 
 #[doc(hidden)]

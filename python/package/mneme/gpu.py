@@ -66,14 +66,14 @@ class Source:
         self._settings = {
             "table": table,
             "rows": None if rows is None else (rows.start, rows.stop),
-            "padding_id": padding_id,
+            "padding_id": None if padding_id is None else _signed(padding_id),
             "engram": hashed,
-            "eos": eos,
+            "eos": None if eos is None else _signed(eos),
         }
 
     def _given(self, max_ids: int | None) -> dict[str, Any]:
         most = max_ids if self._max_ids is None else self._max_ids
-        if most is None or operator.index(most) < 1:
+        if most is None or not 1 <= operator.index(most) < 2**63:
             raise arrays.invalid(f"max_ids is {most}: give the most ids that one lookup may have")
         return {**self._settings, "max_ids": most}
 
@@ -205,6 +205,8 @@ class Lookup:
         return self._made
 
     def _call(self, ids: Any, count: Any, last: int | None, stream: Any) -> gpu_arrays.Call:
+        if ids is None:
+            raise TypeError("ids is None: give a CUDA array")
         listed = self._listed(ids, "ids")
         return gpu_arrays.Call(self.device, self._formats, listed, count, last, stream)
 
@@ -246,14 +248,20 @@ class Pending:
         self._begun.cancel()
 
 
+def _signed(id: int) -> int:
+    """The int64 with the bits of an id."""
+    return (arrays.key(id) + 2**63) % 2**64 - 2**63
+
+
 def _ordinal(device: Any) -> int:
     torch = sys.modules.get("torch")
     if torch is not None and torch.version.hip:
         raise UnsupportedError("only NVIDIA's GPUs look rows up: pull them on the host instead")
-    if torch is not None and isinstance(device, str | torch.device):
-        if torch.device(device).type != "cuda":
+    if isinstance(device, str) or (torch is not None and isinstance(device, torch.device)):
+        kind, _, index = str(device).partition(":")
+        if kind != "cuda" or not (index or "0").isdecimal():
             raise arrays.invalid(f"device: {device} is not a CUDA device")
-        device = torch.device(device).index
+        device = int(index) if index else None
     if device is None:
         return torch.cuda.current_device() if torch and torch.cuda.is_available() else 0
     if operator.index(device) < 0:

@@ -12,6 +12,8 @@ import sys
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from mneme.arrays import invalid
 
 Shape = tuple[int, ...]
@@ -63,6 +65,8 @@ def _described(array: Any, name: str, device: int) -> _Array:
     if _is_tensor(array):
         if not array.is_cuda or array.device.index != device:
             raise invalid(f"{name} is on {array.device}, and the lookup is on cuda:{device}")
+        if array.is_neg():
+            raise invalid(f"{name} is a negated view: give its resolve_neg()")
         size, dtype = array.element_size(), str(array.dtype).removeprefix("torch.")
         strides = tuple([stride * size for stride in array.stride()])
         return _Array(array.data_ptr(), dtype, size, tuple(array.shape), strides)
@@ -73,7 +77,7 @@ def _described(array: Any, name: str, device: int) -> _Array:
     if is_read_only and name == "out":
         raise invalid("out is read-only")
     packed = [size * math.prod(shape[axis + 1 :]) for axis in range(len(shape))]
-    dtype = _DTYPES.get(found["typestr"], found["typestr"])
+    dtype = _DTYPES.get(found["typestr"]) or np.dtype(found["typestr"]).name
     return _Array(address, dtype, size, tuple(shape), tuple(found.get("strides") or packed))
 
 
@@ -147,6 +151,7 @@ class Call:
         """The rows of each source, which are allocated where none are given, and their places."""
         self._choose_stream(stream, None)
         wanted = None if dtype is None else str(dtype).removeprefix("torch.")
+        wanted = _DTYPES.get(wanted or "", wanted)
         rows, outs = [], []
         for index, (out, shape, own) in enumerate(zip(given, self._shapes, self._formats)):
             if shape is not None and isinstance(out, tuple):

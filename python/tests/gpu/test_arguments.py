@@ -106,3 +106,15 @@ def test_lists_must_have_an_entry_for_each_source(table, stream):
         for arrays in (one, rows), ([one], [rows]), ([one, one], [rows]):
             with pytest.raises(REFUSED):
                 lookup(*arrays, stream=stream)
+
+
+def test_names_and_numbers_are_taken_as_pulls_take_them(table, stream):
+    with opened(gpu.Source(table, padding_id=2**64 - 1), device="cuda:0") as lookup:
+        out = Array.garbage((1, 5))
+        lookup(Array([-1]), out, dtype="f32", stream=stream)
+        stream.wait()
+        assert not out.read().any()
+        with pytest.raises(TypeError, match="float64"):
+            lookup(Array([1.0], np.float64), out, stream=stream)
+        with pytest.raises(TypeError, match="None"):
+            lookup(None, out, stream=stream)

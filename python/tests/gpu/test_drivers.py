@@ -109,3 +109,10 @@ def test_the_doctor_says_why_a_way_does_not_work(cluster):
     if not driver.is_stand_in():
         pytest.skip("it needs the stand-in driver")
     assert "read-only" in doctor(cluster, MNEME_CUDA_PROFILE="no-read-only").stdout
+
+
+def test_the_doctor_fails_if_no_way_works(cluster):
+    if not driver.is_stand_in():
+        pytest.skip("it needs the stand-in driver")
+    ended = doctor(cluster, MNEME_CUDA_PROFILE="bad-ptx")
+    assert ended.returncode > 0 and "no GPU of this host" in ended.stdout

@@ -105,6 +105,29 @@ def test_one_failed_source_fails_all(cluster, name, stream):
             lookup.check()
 
 
+def test_a_signal_ends_the_wait_of_the_host_way(stream):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    ids, out = Array([1]), Array.garbage((1, 5))
+    with (
+        mneme.dev(memory="dram:256MiB", path="quic", deadline=30) as client,
+        opened(filled(client, "t", ROWS), way="host", deadline=30) as lookup,
+    ):
+        freeze(client._process)
+        earlier, began = signal.signal(signal.SIGALRM, interrupt), time.monotonic()
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0.3)
+            with pytest.raises(KeyboardInterrupt):
+                lookup(ids, out, stream=stream)
+            stream.wait()
+            assert time.monotonic() - began < 15
+        finally:
+            signal.signal(signal.SIGALRM, earlier)
+            client._process.send_signal(signal.SIGCONT)
+        recovers(lookup, stream)
+
+
 def test_a_silent_node_costs_one_deadline_however_many_replays_wait(stream):
     ids, out = Array([1]), Array.garbage((1, 5))
     with mneme.dev(memory="dram:256MiB", path="quic", deadline=30) as client:

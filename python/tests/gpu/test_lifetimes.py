@@ -155,10 +155,15 @@ def test_a_replay_fails_after_its_client_has_closed(cluster, name, stream, way):
     with opened(client.table(name), way=way) as lookup:
         with stream.capture() as graph:
             lookup(ids, out, stream=stream)
+        if way == "ordered":
+            # Rows that the client has mapped outlast its close.
+            assert not any(has_failed() for _ in range(200))
         client.close()
         until(has_failed, 10)
-        with pytest.raises(mneme.MnemeError):
+        with pytest.raises(mneme.MnemeError, match="closed"):
             lookup.check()
+        with pytest.raises(mneme.MnemeError, match="closed"):
+            lookup(ids, out, stream=stream)
         until(lambda: not table.views(), 10)
         graph.destroy()
 

@@ -454,3 +454,9 @@ def test_a_closed_client_raises(cluster, table):
     with pytest.raises(mneme.MnemeError, match="closed"):
         assert module(tokens).isnan().all()
         module.check()
+
+
+def test_a_negated_view_is_refused(cluster, name):
+    table, ids = cluster.create_table(f"{name}.plain"), torch._neg_view(torch.tensor([1]).cuda())
+    with mneme.gpu.Lookup(table, 1) as lookup, pytest.raises(mneme.InvalidError, match="negated"):
+        lookup(ids)

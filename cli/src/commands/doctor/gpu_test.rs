@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use mneme_client::blocking::Client;
 use mneme_client::{
     ClientConfig, Dtype, LoadAt, LoadRows, PathChoice, PullOptions, Rdma, RowSchema, TableKind,
@@ -63,18 +63,30 @@ pub(super) fn check() -> anyhow::Result<Vec<Finding>> {
         loader.publish()?;
         client.close();
         let mut findings = Vec::new();
+        let mut works = false;
         for (ordinal, device) in (0..).zip(&devices) {
             findings.push(identify(ordinal, device));
-            findings.extend(CASES.map(|(way, path)| {
-                test(
-                    ordinal,
-                    way,
-                    ClientConfig {
-                        path,
-                        ..config.clone()
-                    },
-                )
-            }));
+            for (way, path) in CASES {
+                let config = ClientConfig {
+                    path,
+                    ..config.clone()
+                };
+                works |= findings
+                    .push_mut(test(ordinal, way, config))
+                    .remedy
+                    .is_none();
+            }
+        }
+        if !works {
+            let lines = findings
+                .iter()
+                .flat_map(Finding::lines)
+                .map(|(_, line)| line);
+            bail!(
+                "no GPU of this host can look rows up: pull them on the host instead, and attach \
+                 this report to a bug\n{}",
+                Vec::from_iter(lines).join("\n")
+            );
         }
         Ok(findings)
     })

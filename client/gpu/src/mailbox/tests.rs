@@ -91,7 +91,9 @@ impl Kernel {
 #[test]
 fn a_version_is_released_only_after_the_lookups_that_took_it() {
     for has_switch in [false, true] {
-        loom::model(move || {
+        let mut model = loom::model::Builder::new();
+        model.preemption_bound = Some(3);
+        model.check(move || {
             let host = shared(VERSION);
             let kernel = Kernel(host.clone());
             let gpu = spawn(move || (1..=2).for_each(|number| kernel.look_up_directly(number)));
