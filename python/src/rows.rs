@@ -143,6 +143,7 @@ impl RowType {
 
     /// A new array for the sums of so many bags.
     pub fn sums<'py>(&self, py: Python<'py>, bags: usize) -> PyResult<Plain<'py>> {
+        errors::check_room(py, bags, self.width * size_of::<f32>())?;
         let shape = Shape::of_keys(py, &[bags, self.width])?;
         Plain::new(&numpy::dtype::<f32>(py), &shape)
     }

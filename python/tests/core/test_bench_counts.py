@@ -98,7 +98,7 @@ def test_counted_programs_are_rebuilt_and_their_peers_only_if_missing(counts, tm
     (tmp_path / "libmneme_c.a").touch()
     assert [builds("node"), builds("C in place"), builds("await")] == [[node], [c], [python]]
     assert builds("torch") == builds("torch,await") == [python]
-    assert builds("push") == [node, c]
+    assert builds("push 1") == [node, c]
     assert builds("pull") == [counts.BUILD_ALL]
 
 
