@@ -3,10 +3,12 @@
 use std::assert_matches;
 
 use mneme_proto::batch;
-use mneme_proto::frame::{FrameKind, Missing, PulledView, PushMode, Status};
+use mneme_proto::frame::{FrameKind, Missing, PULL_WITH_STATE, PulledView, PushMode, Status};
 use mneme_proto::ids::{Epoch, NodeId, TableGeneration};
 use mneme_proto::map::TableState;
+use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{Initializer, TableKind, TableSpec};
 use mneme_proto::sums::FIRST;
 use mneme_server::NodeHandle;
 
@@ -168,4 +170,115 @@ fn batches_of_every_size_are_answered_and_counted_once() {
     }
     let by_tcp = format!("mneme_answered_total{{path=\"tcp\"}} {}\n", shapes.len());
     assert_contains!(http(&node, "/metrics"), &by_tcp);
+}
+
+/// The keys of [`random_pull`] are below this. A hashed table lacks every third.
+const KEYS: u64 = 200;
+
+/// A pull of one or two groups, of which some are refused.
+fn random_pull(generation: u64, below: &mut impl FnMut(u64) -> u64) -> Vec<u8> {
+    let mut group = || {
+        let count = [1, 1, 2, 7, 8, 9, 40, 150][below(8) as usize];
+        let span = [5, KEYS][below(2) as usize];
+        let mut keys = Vec::from_iter((0..count).map(|_| below(span)));
+        let (mut shard, mut epoch) = (0, 1);
+        match below(16) {
+            0 => shard = 1,
+            1 => epoch = 0,
+            2 => keys.push(KEYS),
+            _ => {}
+        }
+        (shard, epoch, keys)
+    };
+    let groups = [group(), group()];
+    let groups = (groups.each_ref()).map(|(shard, epoch, keys)| (*shard, *epoch, &keys[..]));
+    let missing = [Missing::Default, Missing::Error][below(2) as usize];
+    pull_body(
+        TABLE.0,
+        generation,
+        missing,
+        0,
+        &groups[below(2) as usize..],
+    )
+}
+
+/// Sends random batches twice: as they are, and with a pull of state, which makes the whole frame
+/// take the general code. Returns how many pulls the one pass has answered, and how many skipped.
+fn compare_with_general_code(reader: &Client, generation: u64, seed: u64) -> [usize; 2] {
+    let mut state = mix64(seed);
+    let mut below = |end: u64| {
+        state = mix64(state + 1);
+        state % end
+    };
+    let of_state = pull_body(
+        TABLE.0,
+        generation,
+        Missing::Default,
+        PULL_WITH_STATE,
+        &[(0, 1, &[0])],
+    );
+    let [mut answered, mut skipped] = [0; 2];
+    for frame in 0..60 {
+        let pulls = Vec::from_iter((0..=below(6)).map(|_| random_pull(generation, &mut below)));
+        let answers = [None, Some(of_state.clone())].map(|last| {
+            let body = batch_of(pulls.iter().cloned().chain(last));
+            reader.call(FrameKind::Batch, body).unwrap()
+        });
+        let [fast, general] = answers.each_ref().map(|own| batch::parse(own).unwrap());
+        assert_eq!(fast.len(), pulls.len());
+        for (fast, general) in fast.into_iter().zip(general) {
+            let (kind, body) = general.expect("the general code skips no pull");
+            if fast.is_some() {
+                assert_eq!(fast, general, "seed {seed}, frame {frame}");
+                answered += 1;
+                continue;
+            }
+            let is_refused =
+                kind == FrameKind::Refused || !PulledView::parse(body).unwrap().refusals.is_empty();
+            assert!(
+                is_refused,
+                "seed {seed}, frame {frame}: a good pull was skipped"
+            );
+            skipped += 1;
+        }
+    }
+    [answered, skipped]
+}
+
+#[test]
+fn one_pass_gives_the_bytes_of_the_general_code() {
+    let dense = TableKind::Dense { rows: KEYS };
+    let tables = [
+        (dense, 1, Some(3)),
+        (dense, 70, None),
+        (TableKind::Hashed, 5, Some(2)),
+        (TableKind::Hashed, 70, Some(3)),
+        (TableKind::Hashed, 1, None),
+    ];
+    for (seed, (kind, dim, padding_key)) in (0..).zip(tables) {
+        let (world, node, owner) = World::with_table(TableSpec {
+            kind,
+            padding_key,
+            init: Initializer::Constant(9.0),
+            default_value: if kind == dense { 0.0 } else { 0.5 },
+            ..in_memory(spec(dim, sgd(1.0)))
+        });
+        let is_stored = |key: &u64| kind == dense || !key.is_multiple_of(3);
+        let keys = Vec::from_iter((0..KEYS).filter(is_stored));
+        let values = Vec::from_iter((1..=keys.len() * dim as usize).map(|at| at as f32));
+        let session = owner.open(1).unwrap();
+        (owner.push(1, session, 1, PushMode::Assign, &keys, &bytes(&values))).unwrap();
+        let reader = world.tcp_client(&node, "c1");
+        let of_mutable = compare_with_general_code(&reader, 0, seed);
+
+        let (count, keyed) = (keys.len(), (kind != dense).then_some(&keys[..]));
+        owner.begin(world.begin_load(1), count as u64).unwrap();
+        owner.load(1, 0, keyed, &values, count as u32).unwrap();
+        owner.finish(1).unwrap();
+        world.change(|map| (map.state, map.generation) = (TableState::Sealed, TableGeneration(1)));
+        assert_eq!(reader.row(1, 1, 1).unwrap().0, FOUND);
+        for [answered, skipped] in [of_mutable, compare_with_general_code(&reader, 1, !seed)] {
+            assert!(answered > 100 && skipped > 4, "{answered}, {skipped}");
+        }
+    }
 }
