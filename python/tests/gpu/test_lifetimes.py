@@ -52,13 +52,16 @@ def registrations_end(config, name):
     def held():
         return [driver.count(what) for what in ("read_only_bytes", "registrations", "allocations")]
 
+    def has_thread():
+        return any("mneme-gpu" in status for status in client_threads().values())
+
     table, stream = begin_program(config, name)
     ids, out = Array([1]), Array.garbage((1, 5))
     # The first lookup of a process may make what all others share.
     gpu.Lookup(table, 1).close()
     until(lambda: not driver.count("read_only_bytes") and not table.views())
     first = gpu.Lookup(table, 1)
-    one_version, threads = held(), len(client_threads())
+    one_version = held()
     with opened(table):
         assert held()[0] == one_version[0] > 0
     for seed in 2, 3, 4:
@@ -66,9 +69,10 @@ def registrations_end(config, name):
         publish(table._client, name, rows_of(seed))
         await_way(first)
     until(lambda: all(now <= then for now, then in zip(held(), one_version)), 20)
+    assert has_thread()
     del first
     until(lambda: not driver.count("read_only_bytes") and not table.views(), 20)
-    until(lambda: len(client_threads()) < threads and held()[1] < one_version[1], 20)
+    until(lambda: not has_thread() and held()[1] < one_version[1], 20)
 
 
 @pytest.mark.parametrize("profile", ["other-addresses", "free-waits,slow-registration"])
