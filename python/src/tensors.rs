@@ -128,6 +128,8 @@ impl<'py> Shared<'py> {
     /// as long. Returns `None` for anything else.
     pub fn of_plain_torch(given: &Any<'py>) -> PyResult<Option<Self>> {
         const NAME: &CStr = c"mneme.tensor";
+        /// # Safety
+        /// Python calls it once, for a capsule of this function.
         unsafe extern "C" fn release(capsule: *mut ffi::PyObject) {
             // SAFETY: the capsule owns the export that it was made with below.
             unsafe { Versioned::release(ffi::PyCapsule_GetPointer(capsule, NAME.as_ptr()).cast()) }

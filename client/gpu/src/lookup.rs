@@ -271,6 +271,8 @@ impl Lookup {
         })
     }
 
+    /// # Safety
+    /// As [`Lookup::run`].
     unsafe fn start(&self, stream: Stream, call: &mut Call, stages: u32) -> Result<(), GpuError> {
         self.check()?;
         self.shared.check_open()?;
@@ -288,6 +290,9 @@ impl Lookup {
     }
 
     /// The caller has locked the tickets.
+    ///
+    /// # Safety
+    /// As [`Lookup::run`].
     unsafe fn launch(
         &self,
         stream: Stream,
@@ -432,6 +437,8 @@ impl Pending {
         unsafe { self.end(stream) }
     }
 
+    /// # Safety
+    /// As [`Lookup::run`], for the outputs that the call has.
     unsafe fn end(&mut self, stream: Stream) -> Result<(), GpuError> {
         let Some(mut call) = self.call.take() else {
             return Ok(());

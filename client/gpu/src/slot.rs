@@ -131,7 +131,7 @@ impl Slot {
     ///
     /// # Safety
     /// Only one thread calls this, once for each source of a request that has no answer yet.
-    #[allow(clippy::mut_from_ref)]
+    #[allow(clippy::mut_from_ref, reason = "the GPU shares this memory")]
     pub(crate) unsafe fn rows(&self, source: usize) -> &mut [u8] {
         let plan = &self.plans[source];
         // SAFETY: the range is within the mapping, and the GPU reads it only after the answer.
