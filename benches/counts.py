@@ -57,6 +57,9 @@ class Call(NamedTuple):
 
     def batch_calls(self, path: str) -> int:
         """Enough calls to outweigh the timers that expire between two batches."""
+        if self == REFUSED:
+            # After a few more, the idle node would get a probe.
+            return 2
         if self in OF_TORCH:
             return 4
         if self in WITH_ARGUMENTS + ARGUMENTS_IN_PLACE:
@@ -93,6 +96,7 @@ FAN_OUT = [Call("push", "hashed", 1, 48), Call("pull", "hashed", 1, 48)]
 MANY_HASHED = Call("pull", "hashed", 26, 1)
 REPLICATED = Call("pull", "replicated", 26, 1)
 EXPIRED = Call("expired", "sealed", 26, 1, deadline_us=1)
+REFUSED = Call("refused", "sealed", 26, 1, deadline_us=1)
 IN_FLIGHT = Call("expired in flight", "sealed", 26, 1, deadline_us=100_000)
 OF_PYTHON = [Call(verb, "sealed", tables, 1) for verb in ("pull", "await") for tables in (1, 26)]
 # counts_arguments.py makes the tables of these two lists. A prefix is a form of arguments.
@@ -118,7 +122,7 @@ OF_TORCH = [
 # The first word of a side is the program that is counted.
 SIDES = {
     "node": [*PUSHES, Call("push", "dense", 1, 1024), *PULLS, MANY_HASHED],
-    "C": [*PUSHES, *PULLS, REPLICATED, EXPIRED, IN_FLIGHT],
+    "C": [*PUSHES, *PULLS, REPLICATED, EXPIRED, REFUSED, IN_FLIGHT],
     "C in place": PULLS,
     "C to 4 nodes": FAN_OUT,
     "Python": OF_PYTHON + WITH_ARGUMENTS,
@@ -267,6 +271,8 @@ class Caller:
         config = config.with_stem("caller")
         config.write_text("\n".join(kept + settings + timeouts))
         env = {"PATH": os.environ["PATH"], "MNEME_CONFIG": str(config), "PYTHONHASHSEED": "0"}
+        # Otherwise the counts of large calls would depend on the host's cores.
+        env["MNEME_CALL_THREADS"] = "1"
         self.path = path
         self.link, far_end = map(stack.enter_context, socket.socketpair())
         with far_end:
@@ -475,7 +481,8 @@ def measure(build: Build, spare_archive: Path, cases: Collection[str]) -> Batche
             if not has_any(side, calls):
                 return {}
             with ExitStack() as own:
-                client = Callgrind(own, work)
+                # The other threads discard the late answers that have caused the overload.
+                client = Callgrind(own, work, "mneme_pull_many" if REFUSED in calls else "")
                 path = "local" if side in ("C in place", *WITH_TORCH) else "tcp"
                 caller = Caller(own, program, of.config, path, client.start)
                 return count(side, calls, cases, caller, client, of.node)
@@ -484,7 +491,7 @@ def measure(build: Build, spare_archive: Path, cases: Collection[str]) -> Batche
         if sides & {"C", "C in place", "Python"}:
             one_node = cluster(1, PULLS)
             # Calls that fail have clients of their own, because a client remembers failures.
-            for calls in PUSHES + PULLS, [EXPIRED], [IN_FLIGHT]:
+            for calls in PUSHES + PULLS, [EXPIRED], [REFUSED], [IN_FLIGHT]:
                 batches |= count_client("C", calls, c, one_node)
         if has_any("C", [REPLICATED]):
             batches |= count_client("C", [REPLICATED], c, cluster(2, [REPLICATED]))

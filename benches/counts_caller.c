@@ -1,11 +1,13 @@
 /* The C client of counts.py. For each line `VERB PREFIX TABLES ROWS CALLS DEADLINE_US` on stdin it
  * makes the calls to the tables PREFIX0, PREFIX1 and so on, and then writes one byte.
  *
- * VERB is `push`, `pull`, or `expired` for a pull that must miss its deadline in every table. */
+ * VERB is `push`, `pull`, `expired` for a pull that must miss its deadline in every table, or
+ * `refused` for one that an overload must refuse. */
 #include <mneme.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <valgrind/callgrind.h>
 
 enum { TABLES_MAX = 26, PREFIXES_MAX = 4, ROWS_MAX = 1024, ROW_BYTES = 16, NAME = 32 };
 /* The keys of a dense table, and the first of them, which pushes give a row in a hashed one. */
@@ -65,6 +67,29 @@ static void expire(const mneme_table_pull *pulls, unsigned tables) {
     }
 }
 
+/* Lets pulls miss their deadline between others that are answered, until `calls` in a row are
+ * refused. Only those are counted. */
+static void be_refused(const mneme_table_pull *pulls, unsigned tables, unsigned calls) {
+    static int is_counting = 1;
+    if (is_counting) CALLGRIND_TOGGLE_COLLECT;
+    is_counting = 0;
+    mneme_table_pull patient[TABLES_MAX];
+    for (unsigned at = 0; at < tables; at++) patient[at] = pulls[at], patient[at].options = NULL;
+    for (unsigned tries = 0, refused = 0; refused < calls; tries++) {
+        if (tries == 10000) fputs("no overload has begun\n", stderr), exit(1);
+        for (int late = 0; late < 4; late++) expire(pulls, tables);
+        CALLGRIND_ZERO_STATS;
+        check(mneme_pull_many(patient, tables, NULL));
+        for (refused = 0; refused < calls; refused++) {
+            int codes[TABLES_MAX];
+            CALLGRIND_TOGGLE_COLLECT;
+            mneme_pull_many(pulls, tables, codes);
+            CALLGRIND_TOGGLE_COLLECT;
+            if (!strstr(mneme_error_message(), "overloaded")) break;
+        }
+    }
+}
+
 int main(void) {
     static _Alignas(64) char pulled[TABLES_MAX][ROWS_MAX * ROW_BYTES];
     static float gradients[ROWS_MAX * DENSE_DIM];
@@ -98,6 +123,8 @@ int main(void) {
                 push(own, tables, rows);
             else if (is_expired)
                 expire(pulls, tables);
+            else if (strcmp(verb, "refused") == 0)
+                be_refused(pulls, tables, calls + 1), calls = 0;
             else if (tables == 1)
                 check(mneme_pull(own->tables[0], keys, rows, pulled[0], bytes, NULL, options));
             else

@@ -7,6 +7,7 @@ connection to each server, and a call sends it one multi-get. ranking.c has the 
 
 from __future__ import annotations
 
+import itertools
 import statistics
 import subprocess
 import tempfile
@@ -29,6 +30,8 @@ class Figures(NamedTuple):
     p50_us: float
     p99_us: float
     calls: float
+    late_share: float
+    processor_us: float
 
 
 class Systems:
@@ -93,11 +96,18 @@ class Systems:
             cluster.run(f"table seal {name}")
 
     def call(
-        self, system: str, shape: tuple[int, int], threads: int, deadline_us: float, rate: int = 0
+        self,
+        system: str,
+        shape: tuple[int, int],
+        threads: int,
+        deadline_us: float,
+        rate: int = 0,
+        is_mixed: bool = False,
     ) -> Figures:
         """`shape` is the number of tables in a call, and of the rows of each."""
         length_ms = self.options.ms * (OFFERED_ROUND_FACTOR if rate else 1)
-        numbers = (threads, *shape, length_ms, deadline_us, rate, *self.ports.get(system, ()))
+        numbers: tuple[float, ...] = (threads, *shape, length_ms, deadline_us, rate, is_mixed)
+        numbers += tuple(self.ports.get(system, ()))
         cluster = self.clusters.get(system)
         program = self.programs.get(system, self.programs["mneme"])
         command = [program, system, *(str(int(number)) for number in numbers)]
@@ -193,29 +203,48 @@ def offered_load(options: Options, stack: ExitStack) -> None:
         row(f"{rate:,}", *cells)
 
 
-def overload(options: Options, stack: ExitStack) -> None:
-    """Loads that are relative to each system's capacity, which is measured in each round."""
+def tail(options: Options, stack: ExitStack) -> None:
+    """At half of Valkey's capacity, which is measured in each round."""
     systems = Systems(options, stack)
     systems.add_mneme()
     systems.add_peer("valkey")
     names = ["valkey", "mneme", *systems.add_before()]
 
-    def offer(name: str, share: float, of: str) -> tuple[float, Figures]:
-        capacity = systems.call(of or name, (TABLES, 1), options.threads, LONG_US).per_s
-        rate = int(share * capacity)
-        return capacity, systems.call(name, (TABLES, 1), 2 * options.threads, 20_000, rate)
+    def p99_ms(name: str) -> float:
+        rate = int(systems.call("valkey", (TABLES, 1), options.threads, LONG_US).per_s / 2)
+        return systems.call(name, (TABLES, 1), 2 * options.threads, 20_000, rate).p99_us / 1000
 
-    table(f"{TABLES} x 1", *names)
-    found = alternate(options.rounds, names, offer, 0.5, "valkey").values()
-    cells = (spread(own.p99_us / 1000 for _, own in rounds) for rounds in found)
+    table(f"{TABLES} x 1", *names, "mneme / valkey")
+    found = alternate(options.rounds, names, p99_ms)
+    cells = *map(spread, found.values()), ratio(found["mneme"], found["valkey"])
     row("p99 ms at half of Valkey's capacity", *cells)
-    found = alternate(options.rounds, names, offer, 1.5, "").values()
-    cells = (spread(own.per_s / capacity for capacity, own in rounds) for rounds in found)
-    row("goodput / capacity, at 1.5 times its capacity", *cells)
+
+
+def overload(options: Options, _: ExitStack) -> None:
+    """Loads that are relative to the capacity, which is measured in each round."""
+
+    def offer(name: str, of: Systems, rows: int, is_mixed: bool, load: float) -> list[float]:
+        shape, threads = (TABLES, rows), options.threads
+        free = of.call(name, shape, threads, LONG_US, 0, is_mixed)
+        own = of.call(name, shape, 2 * threads, 20_000, int(load * free.per_s), is_mixed)
+        return [own.per_s / free.per_s, 100 * own.late_share, own.processor_us / free.processor_us]
+
+    heads = "goodput / capacity", "% of sent calls late", "client's time for a timely call"
+    table("calls", "nodes", "load", *heads, *["goodput before"] * bool(options.before))
+    for nodes, cases in (1, [(1, False), (1, True), (40, False)]), (4, [(1, False)]):
+        with ExitStack() as stack:
+            systems = Systems(options, stack, nodes)
+            systems.add_mneme()
+            names = ["mneme", *systems.add_before()]
+            for (rows, is_mixed), load in itertools.product(cases, (1.5, 3)):
+                found = alternate(options.rounds, names, offer, systems, rows, is_mixed, load)
+                cells = [spread(column) for column in zip(*found["mneme"])]
+                cells += [spread(own[0] for own in found[name]) for name in names[1:]]
+                row(f"{TABLES} x {rows}" + ", mixed" * is_mixed, nodes, f"{load}", *cells)
 
 
 if __name__ == "__main__":
     parser = harness.parser(__doc__, threads=32, rounds=3, ms=1000)
     parser.add_argument("--prefix", type=Path, default=harness.TARGET / "c", help="of `make c`")
     parser.add_argument("--before", type=Path, help="another binary, beside its libmneme_c.a")
-    harness.main(parser, throughput, kinds, deadlines_and_tables, offered_load, overload)
+    harness.main(parser, throughput, kinds, deadlines_and_tables, offered_load, tail, overload)

@@ -34,7 +34,7 @@ pub const MNEME_ERROR_NOT_FINITE: c_int = 9;
 pub const MNEME_ERROR_LIMIT: c_int = 10;
 /// A node cannot be reached, or the catalogue has not answered in time.
 pub const MNEME_ERROR_UNAVAILABLE: c_int = 11;
-/// The call's deadline has passed while it waited for a node.
+/// The call's deadline has passed while it waited for a node, or would have at an overloaded one.
 pub const MNEME_ERROR_DEADLINE: c_int = 12;
 /// A push may have been applied in part. Do not repeat it: see `mneme_resume`.
 pub const MNEME_ERROR_PUSH_INCOMPLETE: c_int = 13;

@@ -6,7 +6,9 @@ use std::ffi::{c_int, c_void};
 use std::ptr::NonNull;
 use std::slice;
 
-use mneme_client::{ClientError, Missing, PartialPull, PullOptions, Status, TablePull, blocking};
+use mneme_client::{
+    ClientError, Missing, PartialPull, PullOptions, Refused, Status, TablePull, admit, blocking,
+};
 use zerocopy::FromBytes;
 
 use crate::error::{Error, MNEME_ERROR_DEADLINE, MNEME_OK, Result, boundary};
@@ -156,7 +158,8 @@ pub struct mneme_table_pull {
 }
 
 /// Pulls from several tables of one client, whose requests to a node travel together. A pull that
-/// fails does not fail the others. Returns the first error. `codes` is NULL, or takes each result.
+/// fails does not fail the others, but an overload refuses all of them or none. Returns the first
+/// error. `codes` is NULL, or takes each result.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_pull_many(
     pulls: *const mneme_table_pull,
@@ -167,6 +170,10 @@ pub unsafe extern "C" fn mneme_pull_many(
     boundary(|| unsafe {
         let codes = foreign::slice_mut("codes", codes, if codes.is_null() { 0 } else { count })?;
         let given = foreign::slice("pulls", pulls, count)?;
+        if let Some(refused) = refusal(given) {
+            codes.fill(MNEME_ERROR_DEADLINE);
+            return Err(ClientError::from(refused).into());
+        }
         let (mut pulls, mut invalid) = (Vec::with_capacity(count), Vec::new());
         let (mut client, mut known) = (None, (std::ptr::null(), PullKind::default()));
         for (index, own) in given.iter().enumerate() {
@@ -203,6 +210,28 @@ pub unsafe extern "C" fn mneme_pull_many(
         }
         outcome
     })
+}
+
+/// Asks whether an overload refuses a call whose pulls share their options. It reads only what
+/// that needs, since checking the buffers would cost more than all the rest.
+///
+/// # Safety
+/// The conventions.
+#[inline(always)]
+unsafe fn refusal(given: &[mneme_table_pull]) -> Option<Refused> {
+    let first = given.first()?;
+    // SAFETY: the caller's contract.
+    unsafe {
+        let table = |own: &mneme_table_pull| Some(handle::get_if_own(own.table)?.inner.as_async());
+        if !table(first)?.is_shedding() || given.iter().any(|own| own.options != first.options) {
+            return None;
+        }
+        let options = foreign::options("options", first.options).ok()?;
+        let options = &options.checked().ok()?;
+        let keys = |own: &mneme_table_pull| foreign::slice("keys", own.keys, own.count).ok();
+        admit((given.iter()).filter_map(|own| Some((table(own)?, keys(own)?.into(), options))))
+            .err()
+    }
 }
 
 /// Keeps the first error of a call as its outcome, and returns the code of this one.
@@ -438,7 +467,7 @@ impl Pull {
         } = *self;
         let (rows, statuses) = self.outputs();
         if converts {
-            format.spec.widen_rows(stored, as_f32(rows));
+            mneme_client::large::widen(&format.spec, stored, as_f32(rows));
         }
         let Some(partial) = partial else {
             return copy_statuses(found, statuses);

@@ -114,3 +114,18 @@ void monitoring(void) {
     OK(mneme_client_stats(client, json, sizeof json, NULL));
     CHECK(needed == strlen(json) + 1 && strstr(json, "\"missing_keys\":1,\"failures\":1"));
 }
+
+/* Pulls miss their deadline between others that are answered, until a call is refused as a whole. */
+void overloads(void) {
+    uint8_t rows[2][ROW_BYTES];
+    const mneme_pull_options *hurried = WITH(pull_options, .deadline_us = 1);
+    mneme_table_pull many[] = {{words, keys, 1, rows[0], ROW_BYTES, NULL, hurried},
+                               {words, keys, 1, rows[1], ROW_BYTES, NULL, hurried}};
+    for (int tries = 0; !strstr(mneme_error_message(), "is overloaded"); tries++) {
+        CHECK(tries < 20000);
+        if (tries % 4 == 0) OK(mneme_pull(words, keys, 1, rows[0], ROW_BYTES, NULL, NULL));
+        int codes[2] = {0};
+        CHECK(mneme_pull_many(many, 2, codes) == MNEME_ERROR_DEADLINE);
+        CHECK(codes[0] == MNEME_ERROR_DEADLINE && codes[1] == MNEME_ERROR_DEADLINE);
+    }
+}

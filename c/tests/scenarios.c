@@ -83,7 +83,7 @@ int main(int argc, char **argv) {
         NAMED(close_during_wait), NAMED(failures_at_exit), NAMED(stalled_table), NAMED(queued_push),
         NAMED(cold_push), NAMED(cold_client), NAMED(crowd), NAMED(small_stack), NAMED(bundles),
         NAMED(monitoring), NAMED(device_refusals), NAMED(device_pulls), NAMED(pushes_at_exit),
-        NAMED(too_large), NAMED(gpu_lookups), NAMED(gpu_refusals),
+        NAMED(too_large), NAMED(overloads), NAMED(gpu_lookups), NAMED(gpu_refusals),
     };
     static const char *paths[] = {"default", "auto", "local", "tcp", "quic", "rdma"};
     CHECK(argc == 3);

@@ -23,6 +23,10 @@ def test_on_each_path(cluster: Cluster, scenarios: pathlib.Path, name: str, path
     cluster.play([scenarios, name, path])
 
 
+def test_an_overload_refuses_whole_calls(cluster: Cluster, scenarios: pathlib.Path) -> None:
+    cluster.play([scenarios, "overloads", "tcp"])
+
+
 @pytest.mark.parametrize(
     "name",
     [

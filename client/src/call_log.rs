@@ -56,12 +56,26 @@ impl CallLog {
         if let Some(node) = node.filter(|_| event.is_slow) {
             node.counts.slow_calls.fetch_add(1, Ordering::Relaxed);
         }
-        let admitted = lock(&self.limits)[usize::from(event.is_slow)].admit_at_rate(
-            clock::now(),
-            CALLS_LOGGED_EVERY,
-            1,
-        );
-        let Some(left_out) = admitted else { return };
+        if let Some(left_out) = self.admit(event.is_slow) {
+            Self::write(kind, event, left_out);
+        }
+    }
+
+    /// As [`CallLog::log`] for a call that has failed at once. Its event is made only if needed.
+    #[inline]
+    pub(crate) fn log_quick(&self, kind: &str, event: impl FnOnce() -> CallEvent) {
+        if let Some(left_out) = self.admit(false) {
+            Self::write(kind, &event(), left_out);
+        }
+    }
+
+    /// The number of calls that were left out, if this one is logged.
+    fn admit(&self, is_slow: bool) -> Option<u64> {
+        lock(&self.limits)[usize::from(is_slow)].admit_at_rate(clock::now(), CALLS_LOGGED_EVERY, 1)
+    }
+
+    fn write(kind: &str, event: &CallEvent, left_out: u64) {
+        let node = event.node.as_ref().map(|(node, _)| node);
         let ms = |time: Duration| (!time.is_zero()).then(|| time.as_micros() as f64 / 1e3);
         let how = event.error.as_ref().map_or("was slow", |_| "failed");
         tracing::info!(

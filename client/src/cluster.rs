@@ -24,8 +24,8 @@ use crate::clock::halfway;
 use crate::config::{ClientConfig, TENANT_DEFAULT};
 use crate::counts::{ClientCounts, JointCounts, TableCounts};
 use crate::error::ClientError;
-use crate::lateness::Overloads;
 use crate::limits::{HEDGE_SHARE, LAST_WORD, LINKS_CLOSED_WITHIN};
+use crate::overload::Overloads;
 use crate::paths::frames::links::NodeLinks;
 use crate::retry::{Backoff, Budget};
 use crate::row_cache::RowCaches;
@@ -52,6 +52,8 @@ pub(crate) struct ClusterLinks {
     /// See [`ClientSettings::full_names`].
     pub(crate) full_names: bool,
     pub(crate) calls: CallLog,
+    /// The setting `shed_load`.
+    pub(crate) sheds_load: bool,
     pub(crate) overloads: Overloads,
     /// How many resets of its open tables the client has heard of.
     pub(crate) resets: AtomicU64,
@@ -87,7 +89,8 @@ impl ClusterLinks {
             runtime: Handle::current(),
             full_names: settings.full_names,
             calls: CallLog::new(settings.slow_after),
-            overloads: Overloads::new(settings.shed_load),
+            sheds_load: settings.shed_load,
+            overloads: Overloads::default(),
             counts: Mutex::default(),
             joint_counts: JointCounts::new(),
             used_tenants: Mutex::default(),
@@ -105,6 +108,7 @@ impl ClusterLinks {
             self.is_closed.store(true, Ordering::Relaxed);
             self.nodes.close_rdma(halfway(deadline)).await;
             self.nodes.close_tcp();
+            crate::RowBuffer::free_idle();
             let deadline = deadline.min(clock::now() + LINKS_CLOSED_WITHIN);
             let all = self.nodes.of_io_threads().chain([&self.endpoint]);
             join_all(all.map(|endpoint| endpoint.close("the client closed", deadline))).await;

@@ -193,24 +193,22 @@ pub(crate) struct TableCounts {
     missing_keys: [OnceLock<Box<CacheLine>>; THREAD_STRIPES],
 }
 
+/// Without an early exit, the compiler checks many statuses at once.
+#[inline]
+pub(crate) fn are_all_found(statuses: &[Status]) -> bool {
+    statuses.iter().fold(0, |all, own| all | *own as u8) <= Status::Found as u8
+}
+
 impl TableCounts {
     /// Counts the keys of a pull that had no row.
     #[inline]
     pub(crate) fn count_missing(&self, keys: &[u64], statuses: &[Status]) {
-        self.add_missing(self.missing(keys, statuses));
-    }
-
-    /// The number of keys without a row.
-    #[inline]
-    pub(crate) fn missing(&self, keys: &[u64], statuses: &[Status]) -> usize {
-        // Without an early exit, the compiler checks many statuses at once.
-        if statuses.iter().fold(0, |all, own| all | *own as u8) <= Status::Found as u8 {
-            return 0;
+        if !are_all_found(statuses) {
+            let is_missing = |(key, status): &(&u64, &Status)| {
+                **status != Status::Found && Some(**key) != self.padding_key
+            };
+            self.add_missing(keys.iter().zip(statuses).filter(is_missing).count());
         }
-        let is_missing = |(key, status): &(&u64, &Status)| {
-            **status != Status::Found && Some(**key) != self.padding_key
-        };
-        keys.iter().zip(statuses).filter(is_missing).count()
     }
 
     #[inline]

@@ -40,6 +40,13 @@ pub enum ClientError {
     /// Nodes did not answer in time, or cannot be reached.
     #[error(transparent)]
     Unavailable(Unavailable),
+    /// A pull was not sent, because it would have missed its deadline at an overloaded node. All
+    /// pulls of its call have this error, for which [`ClientError::is_deadline`] is true.
+    #[error("node '{node}' is overloaded: the pull would miss its deadline, and was not sent")]
+    Overloaded {
+        /// The node's name.
+        node: Arc<str>,
+    },
     /// A value, or a sum of values of one key, is not finite. Nothing was sent.
     #[error("{what} at index {index} (key {key}) is not finite: nothing of this push was sent")]
     NonFinite {
@@ -115,7 +122,7 @@ impl ClientError {
     pub fn is_deadline(&self) -> bool {
         match self {
             Self::Unavailable(all) => all.faults.iter().any(|f| f.why.is_deadline()),
-            Self::Catalogue(CatalogueError::Unreachable { .. }) => true,
+            Self::Catalogue(CatalogueError::Unreachable { .. }) | Self::Overloaded { .. } => true,
             Self::Prefetch { why, .. } => why.is_deadline(),
             Self::InDoubt(failure) => failure
                 .parts
@@ -123,6 +130,10 @@ impl ClientError {
                 .any(|p| matches!(&p.fate, Fate::InDoubt(w) if w.is_deadline())),
             _ => false,
         }
+    }
+
+    pub(crate) const fn is_interrupt(&self) -> bool {
+        matches!(self, Self::Interrupted)
     }
 
     /// The refusal, if the error is one.

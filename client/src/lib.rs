@@ -75,6 +75,7 @@ mod backups;
 // It owns a runtime and a thread; the simulation runs the async client.
 #[allow(clippy::disallowed_methods)]
 pub mod blocking;
+mod buffers;
 mod bundles;
 mod caches;
 mod call_log;
@@ -89,6 +90,8 @@ pub mod discovery;
 mod engram;
 mod error;
 mod interrupt;
+#[doc(hidden)]
+pub mod large;
 mod lateness;
 pub mod limits;
 #[doc(hidden)] // for bindings
@@ -100,6 +103,7 @@ mod new_tenants;
 mod node_removal;
 mod observe;
 mod options;
+mod overload;
 mod paths;
 mod pull;
 mod push;
@@ -127,6 +131,7 @@ mod views;
 
 #[doc(hidden)] // for `mneme_gpu`
 pub use blocking::follow::SwitchListener;
+pub use buffers::RowBuffer;
 pub use bundles::reader::{Bundle, BundleVersion};
 pub use bytes::Bytes;
 #[doc(hidden)] // the simulation of caches runs it
@@ -191,6 +196,10 @@ pub use paths::frames::rdma_test::RdmaPortTest;
 pub use paths::frames::together::together;
 #[doc(hidden)] // the simulation counts leases with it
 pub use paths::lease;
+#[doc(hidden)]
+pub use pull::gate::{Refused, admit};
+#[doc(hidden)]
+pub use pull::in_place::InPlace;
 pub use push::PushOrder;
 pub use registered::{DeviceBuffer, Registered};
 #[doc(hidden)]

@@ -289,8 +289,12 @@ pub const PLAN_KEYS_KEPT: usize = 1 << 20;
 /// How many buffers of Engram lookups are kept for reuse. A step has a few prefetches in flight.
 pub const PREFETCHES_KEPT: usize = 8;
 
-/// Engram lookup buffers above this size are freed instead of reused. A model step of 64 tokens in
-/// two layers of 24 heads needs a tenth of this size.
+/// From this size on, a prefetch that is read in place runs on another thread. Handing it over
+/// takes about as long as reading half as much.
+pub(crate) const PREFETCH_THREAD_FROM_BYTES: usize = 1 << 20;
+
+/// The buffer for the row ids of an Engram lookup is freed above this size, which is that of
+/// 20,000 tokens in two layers of 24 heads.
 pub const PREFETCH_BYTES_KEPT: usize = 8 << 20;
 
 /// How long one watch request waits. The catalogue answers earlier if something changes.
@@ -403,12 +407,27 @@ pub const NEWER_VERSION_WAIT: Duration = Duration::from_millis(500);
 /// An idle dispatcher keeps at most this many cells for parts. A push needs two for each part.
 pub(crate) const PART_CELLS_KEPT: usize = 1 << 11;
 
-/// The sizes of a push's values for which buffers are used again. An allocator keeps smaller ones
-/// itself, and larger pushes are rare.
-pub(crate) const PUSH_BUFFER_BYTES: std::ops::RangeInclusive<usize> = 32 << 10..=8 << 20;
+/// Buffers for rows are used again from this size on. An allocator keeps smaller ones itself.
+pub(crate) const BUFFER_KEPT_FROM_BYTES: usize = 32 << 10;
 
-/// The most bytes in a client's idle buffers for pushes: a training step of many tables.
-pub(crate) const PUSH_BUFFERS_KEPT_BYTES: usize = 64 << 20;
+/// From this size on, a buffer for rows is a mapping of its own, with huge pages.
+pub(crate) const BUFFER_MAPPED_FROM_BYTES: usize = 2 << 20;
+
+/// From this many keys on, threads may share the tables of a call that is read in place. If one
+/// table has over a quarter of the keys, they share the keys of each table instead.
+pub(crate) const TABLES_SHARED_FROM_KEYS: usize = 4096;
+
+/// Finding a key's row in mapped memory takes about as long as copying so many bytes.
+pub(crate) const KEY_READ_BYTES: usize = 64;
+
+/// The most threads of one pull over the network. Each takes connections of its own to each node.
+pub(crate) const NETWORK_THREADS_MAX: usize = 4;
+
+/// About how many keys of a large pull are sampled to see how many repeat.
+pub(crate) const REPEATS_SAMPLED_KEYS: usize = 1024;
+
+/// The most bytes in the idle buffers of a process: two Engram prefills of 8,192 tokens.
+pub(crate) const BUFFERS_KEPT_BYTES: usize = 256 << 20;
 
 /// The most buckets into which a push's keys are counted. More would not fit a core's cache.
 pub(crate) const MERGE_BUCKETS_MAX: usize = 1 << 14;
@@ -484,27 +503,42 @@ pub(crate) const TIMER_STEP: Duration = Duration::from_millis(2 * !cfg!(mneme_si
 /// repeated over QUIC merely because half of its time is over.
 pub(crate) const TCP_LATE_ANSWER_TRUSTED: Duration = Duration::from_secs(1);
 
-/// After a missed deadline, a node counts as overloaded for this time and twice that deadline.
-pub(crate) const OVERLOAD_KEPT: Duration = Duration::from_millis(100);
+/// After a late call, a node's calls are timed for this long and twice that call's time. Its first
+/// period of shedding is as long.
+pub(crate) const OVERLOAD_WATCHED: Duration = Duration::from_millis(100);
+
+/// The longest period of shedding. Between two periods about a hundred calls are late.
+pub(crate) const SHED_PERIOD_MAX: Duration = Duration::from_millis(1600);
 
 /// A missed deadline is made up for by this many timely answers. So a node is overloaded only if
 /// over a quarter of its calls are late.
 pub(crate) const ANSWERS_PER_MISS: u64 = 3;
 
-/// The timely answers that make up for a refused pull. An overload lasts while over 6 % are
-/// refused.
-pub(crate) const ANSWERS_PER_REFUSAL: u64 = 16;
+/// A call with less time than such calls usually take counts as this many, whether it is late or
+/// not. Shedding spares exactly those, so it pays even if most other calls are timely.
+pub(crate) const HOPELESS_WEIGHT: u64 = 16;
 
 /// Pulls are refused only at a node that owes more answers than this, so not after one late frame.
 pub(crate) const OVERLOAD_OWED: u64 = 256;
+
+/// A call that is alone at its node takes as long as this many more calls in flight would add.
+pub(crate) const LONE_CALL_STEPS: u64 = 4;
+
+/// The margin on a call's expected time grows by the first fraction with each late call, and shrinks
+/// by the second with each timely one. It settles where about 1 % of the sent calls are late.
+pub(crate) const MARGIN_MISSES: u64 = 40;
+pub(crate) const MARGIN_ANSWERS: u64 = 4096;
+
+/// The largest margin. Calls that are late with it have met a pause, which no margin covers.
+pub(crate) const MARGIN_MAX: u64 = 16;
 
 /// A thread yields its core after this many refused calls in a row. It may be repeating them in a
 /// loop, which would hold up the calls that are let through.
 pub(crate) const REFUSALS_PER_YIELD: u32 = 16;
 
-/// An overloaded node gets one pull in this time that is not expected to meet its deadline. Its
-/// answer shows whether the node has recovered.
-pub(crate) const OVERLOAD_PROBED_EVERY: Duration = Duration::from_millis(1);
+/// A shedding node that has been idle for this long gets any call. Its answer
+/// shows whether the node has recovered.
+pub(crate) const OVERLOAD_PROBED_AFTER: Duration = Duration::from_millis(1);
 
 /// How long the row cache serves a table version after a node last answered a pull of it. This
 /// equals the lease on mapped rows, so revoking a grant stops both kinds of read equally fast.

@@ -11,13 +11,13 @@
 use std::os::raw::c_int;
 use std::slice;
 
-use mneme_client::Status;
+use mneme_client::{RowBuffer, Status};
 use mneme_net::rdma::Memory;
-use numpy::npyffi::{NPY_TYPES, PY_ARRAY_API, npy_intp};
+use numpy::npyffi::{NPY_ARRAY_WRITEABLE, NPY_TYPES, PY_ARRAY_API, npy_intp};
 use numpy::{PyArrayDescr, PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
 use pyo3::PyTypeInfo;
 use pyo3::prelude::*;
-use pyo3::types::PyWeakrefReference;
+use pyo3::types::{PyCapsule, PyWeakrefReference};
 use zerocopy::FromBytes;
 
 use crate::errors;
@@ -89,17 +89,57 @@ impl<'py> Plain<'py> {
     /// `MemoryError`.
     #[inline(always)]
     pub fn new(dtype: &Bound<'py, PyArrayDescr>, shape: &Shape) -> PyResult<Self> {
+        // SAFETY: without data, numpy allocates it.
+        unsafe { Self::at(dtype, shape, std::ptr::null_mut()) }
+    }
+
+    /// Creates an array that owns `rows`.
+    ///
+    /// # Errors
+    /// `InvalidError` unless they have its size.
+    pub fn over(
+        dtype: &Bound<'py, PyArrayDescr>,
+        shape: &Shape,
+        mut rows: RowBuffer,
+    ) -> PyResult<Self> {
+        let (py, mut sizes) = (dtype.py(), shape.sizes().iter());
+        if sizes.try_fold(dtype.itemsize(), |all, own| all.checked_mul(*own)) != Some(rows.len()) {
+            return Err(errors::invalid(py, "the rows have another shape"));
+        }
+        let data = rows.as_mut_ptr();
+        let owner = PyCapsule::new_with_value(py, rows, c"mneme.rows")?;
+        // SAFETY: the buffer has the array's size, and its bytes do not move with it. The array
+        // takes over the reference to its owner, also if that fails.
+        unsafe {
+            let made = Self::at(dtype, shape, data)?;
+            let array = made.array.as_array_ptr();
+            match PY_ARRAY_API.PyArray_SetBaseObject(py, array, owner.into_ptr()) {
+                0 => Ok(made),
+                _ => Err(PyErr::fetch(py)),
+            }
+        }
+    }
+
+    /// # Safety
+    /// `data` is null, or has the array's size and outlives it.
+    #[inline(always)]
+    unsafe fn at(dtype: &Bound<'py, PyArrayDescr>, shape: &Shape, data: *mut u8) -> PyResult<Self> {
         let py = dtype.py();
         let mut sizes = shape.sizes.map(|size| size as npy_intp);
         // SAFETY: the type is numpy's array type, the function steals the dtype reference and is
-        // given an owned one, and `sizes` has at least `axes` entries. numpy chooses the strides
-        // and allocates the data. The result has the given type.
+        // given an owned one, and `sizes` has at least `axes` entries. numpy chooses the strides.
+        // The result has the given type.
         let made = unsafe {
             let class = PyUntypedArray::type_object_raw(py);
             let dtype = dtype.clone().into_dtype_ptr();
             let axes = shape.axes as c_int;
             let none = std::ptr::null_mut();
-            let data = std::ptr::null_mut();
+            // Without data, any flag would ask for Fortran's order.
+            let flags = if data.is_null() {
+                0
+            } else {
+                NPY_ARRAY_WRITEABLE
+            };
             let nobody = std::ptr::null_mut();
             let array = PY_ARRAY_API.PyArray_NewFromDescr(
                 py,
@@ -108,8 +148,8 @@ impl<'py> Plain<'py> {
                 axes,
                 sizes.as_mut_ptr(),
                 none,
-                data,
-                0,
+                data.cast(),
+                flags,
                 nobody,
             );
             Bound::from_owned_ptr_or_err(py, array)?.cast_into_unchecked()
@@ -202,7 +242,7 @@ pub fn is_f32(array: &Bound<'_, PyUntypedArray>) -> bool {
 pub fn is_writeable(array: &Bound<'_, PyUntypedArray>) -> bool {
     // SAFETY: the pointer is that of a live array object.
     let flags = unsafe { (*array.as_array_ptr()).fields.flags };
-    flags & numpy::npyffi::NPY_ARRAY_WRITEABLE != 0
+    flags & NPY_ARRAY_WRITEABLE != 0
 }
 
 /// The statuses of a pull as an array of bytes in the shape of its keys.

@@ -8,6 +8,7 @@
 use std::ops::Range;
 
 use fearless_simd::{Level, dispatch};
+use mneme_client::large::{for_bags, sum};
 use mneme_memory::words::prefetch_line;
 use mneme_proto::pooling::{Format, Piece, Sums};
 use mneme_proto::schema::Dtype;
@@ -127,10 +128,6 @@ impl<'a> Gradients<'a> {
     }
 }
 
-fn sum(format: Format<'_>, piece: Piece<'_>, out: Sums<'_>) {
-    dispatch!(Level::new(), _ => format.sum(piece, out, prefetch_line));
-}
-
 /// Puts each item at the `next` place in `sorted` for its position.
 #[inline]
 fn place<T>(
@@ -234,20 +231,25 @@ pub fn sum_by_key(rows: &Rows, features: &[(&Bags, Gradients<'_>)], values: &mut
             }
         }
     }
-    let piece = Piece {
-        rows: &sorted,
-        first: 0,
-        bounds: &bounds[..=rows.keys],
-        weights: is_weighted.then_some(&weights),
-    };
     let stride = dim;
     let out = Sums {
         values,
         dim,
         stride,
     };
-    sum(Format::Plain(Dtype::F32), piece, out);
+    for_bags(&bounds[..=rows.keys], out, |keys, out| {
+        let piece = Piece {
+            rows: &sorted[bounds[keys.start]..bounds[keys.end]],
+            first: bounds[keys.start],
+            bounds: &bounds[keys.start..=keys.end],
+            weights: is_weighted.then_some(&weights),
+        };
+        sum(Format::Plain(Dtype::F32), piece, out);
+    });
 }
+
+/// Takes some rows, with the position of the first among their table's ids.
+pub type Take<'a> = &'a mut dyn FnMut(usize, &[&[u8]]);
 
 /// The bags of one feature.
 #[derive(Debug)]
@@ -396,46 +398,51 @@ impl Bags {
                 &[]
             }
         };
-        let own = Vec::from_iter(rows.index[self.ids.clone()].iter().map(row));
-        self.pool_piece(Format::Plain(Dtype::F32), self.ids.start, &own, &mut out);
-        self.finish(|id| rows.index[id] < rows.keys, out);
+        let read = |ids: Range<usize>, take: Take<'_>| {
+            take(ids.start, &Vec::from_iter(rows.index[ids].iter().map(row)));
+        };
+        let is_member = |id: usize| rows.index[id] < rows.keys;
+        self.pool_stored(Format::Plain(Dtype::F32), &read, &is_member, out);
     }
 
-    /// Pools the stored rows of a table's ids from position `first` on, in which padding is empty.
-    /// All pieces, in their order, and then [`Bags::finish`] give the same bits as [`Bags::pool`].
-    /// It is not for [`Mode::Max`], or for [`Mode::Select`] with padding.
-    pub fn pool_piece(&self, format: Format<'_>, first: usize, rows: &[&[u8]], out: &mut Sums<'_>) {
-        let start = first.max(self.ids.start);
-        let end = (first + rows.len()).min(self.ids.end);
-        let Some(rows) = end
-            .checked_sub(start)
-            .map(|count| &rows[start - first..][..count])
-        else {
-            return;
-        };
-        let piece = Piece {
-            rows,
-            first: start - self.ids.start,
-            bounds: &self.bounds,
-            weights: self.weights.as_deref(),
-        };
-        let out = Sums {
-            values: out.values,
-            ..*out
-        };
-        if self.mode == Mode::Select {
-            dispatch!(Level::new(), _ => format.select(piece, out, prefetch_line));
-        } else {
-            sum(format, piece, out);
-        }
-    }
-
-    /// Turns sums into means, if that is the mode.
-    pub fn finish(&self, is_member: impl Fn(usize) -> bool, mut out: Sums<'_>) {
-        for bag in (0..self.count()).take_while(|_| self.mode == Mode::Mean) {
-            let divisor = self.divisor(bag, &is_member);
-            out.row(bag).iter_mut().for_each(|sum| *sum /= divisor);
-        }
+    /// Pools rows as they are stored. `read` gives those of a range of the table's ids in pieces,
+    /// in which padding is empty. It is not for [`Mode::Max`], or for [`Mode::Select`] with padding.
+    pub fn pool_stored(
+        &self,
+        format: Format<'_>,
+        read: &(dyn Fn(Range<usize>, Take<'_>) + Sync),
+        is_member: &(impl Fn(usize) -> bool + Sync),
+        out: Sums<'_>,
+    ) {
+        for_bags(&self.bounds, out, |bags, mut out| {
+            let (bounds, start) = (&self.bounds[bags.start..=bags.end], self.ids.start);
+            // Ids after the last bag are checked, and may get rows, as in a pull.
+            let is_last = bags.end == self.count();
+            let end = [start + bounds[bags.len()], self.ids.end][usize::from(is_last)];
+            read(start + bounds[0]..end, &mut |first, rows| {
+                let piece = Piece {
+                    rows,
+                    first: first - start,
+                    bounds,
+                    weights: self.weights.as_deref(),
+                };
+                let out = Sums {
+                    values: out.values,
+                    ..out
+                };
+                if self.mode == Mode::Select {
+                    let first = piece.first - bags.start;
+                    let piece = Piece { first, ..piece };
+                    dispatch!(Level::new(), _ => format.select(piece, out, prefetch_line));
+                } else {
+                    sum(format, piece, out);
+                }
+            });
+            for (row, bag) in bags.enumerate().take_while(|_| self.mode == Mode::Mean) {
+                let divisor = self.divisor(bag, is_member);
+                out.row(row).iter_mut().for_each(|sum| *sum /= divisor);
+            }
+        });
     }
 
     /// The ids' shares of the gradients: a row for each bag of [`Mode::Mean`], and for each id of

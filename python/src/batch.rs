@@ -6,7 +6,8 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use mneme_client::{ClientError, KeyType, Missing, PullOptions, TablePull};
+use mneme_client::{ClientError, InPlace, KeyType, Missing, PullOptions, TablePull};
+use mneme_host::pieces::share;
 use mneme_proto::numeric::all_finite;
 use mneme_proto::pooling::{Format, Sums};
 use mneme_proto::schema::Dtype;
@@ -21,7 +22,8 @@ use zerocopy::IntoBytes;
 
 use crate::arrays::{Plain, Shape};
 use crate::bags::{
-    Bags, Gradients, Mode, Rows, distinct, distinct_numbers, long_bags, sum_by_key, terms_by_key,
+    Bags, Gradients, Mode, Rows, Take, distinct, distinct_numbers, long_bags, sum_by_key,
+    terms_by_key,
 };
 use crate::dlpack::Matrix;
 use crate::errors::{self, check_room};
@@ -130,37 +132,49 @@ impl Use<'_> {
 }
 
 impl Part {
-    fn new(given: &Use<'_>, key_type: KeyType, ids: &Keys) -> PyResult<Self> {
-        let padding = given.padding_keys(key_type)?;
-        let pulled = usize::from(given.padding_row.is_none());
-        let mut keys = Keys::NONE;
-        let (count, index) = if key_type == KeyType::String {
+    /// Finds the distinct keys. `pulled` is the number of padding keys whose rows are pulled.
+    fn find_keys(&mut self, input: &Input, padding: &Keys, pulled: usize) {
+        let (ids, keys) = (&input.ids, &mut self.keys);
+        (self.rows.keys, self.rows.index) = if input.opened.key_type == KeyType::String {
             let ids = borrowed(ids);
-            let padding = borrowed(&padding);
+            let padding = borrowed(padding);
             let (found, index) = distinct(&ids, &padding);
             let all = found.iter().chain(padding.iter().take(pulled));
             keys.strings = Some(all.map(|&id| id.to_owned()).collect());
             (found.len(), index)
         } else {
             let ids = signed(ids);
-            let padding = signed(&padding);
+            let padding = signed(padding);
             let (found, index) = distinct_numbers(ids, padding);
             let all = found.iter().chain(padding.iter().take(pulled));
             keys.numbers = all.map(|&key| key as u64).collect();
             (found.len(), index)
         };
-        let rows = Rows {
-            dim: given.dim,
-            keys: count,
-            index,
-            values: Vec::new(),
-        };
-        Ok(Self {
-            keys,
-            rows,
-            is_trained: given.is_trained,
-            ..Self::default()
-        })
+    }
+
+    /// Gives these parts their distinct keys.
+    fn prepare<'a, 'py: 'a>(
+        parts: impl Iterator<Item = (&'a mut Self, (&'a Use<'py>, &'a Input))>,
+    ) -> PyResult<()> {
+        let (mut all, mut bytes) = (Vec::with_capacity(parts.size_hint().1.unwrap_or(0)), 0);
+        for (part, (given, input)) in parts {
+            (part.rows.dim, part.is_trained) = (given.dim, given.is_trained);
+            bytes += input.ids.len() * LOOKUP_BYTES_PER_ID;
+            let padding = given.padding_keys(input.opened.key_type)?;
+            all.push((part, input, padding, given.padding_row.is_none()));
+        }
+        share(
+            bytes,
+            all.iter_mut(),
+            |(part, input, padding, is_pulled)| {
+                part.find_keys(input, padding, usize::from(*is_pulled));
+            },
+        );
+        Ok(())
+    }
+
+    const fn needs_rows(&self) -> bool {
+        self.is_pulled && self.at_nodes.is_none()
     }
 
     /// Makes room for the rows, and sets the padding row.
@@ -385,24 +399,22 @@ impl Batch {
             let or_other = |id| *other.filter(|_| padding.contains(id)).unwrap_or(id);
             read = ids.iter().map(or_other).collect();
         }
-        detached(py, || {
-            let is_read = table.read_in_place(&read, &options, &mut |first, rows| {
-                for key in padding {
-                    let pairs = rows.iter_mut().zip(&ids[first..]);
-                    pairs
-                        .filter(|own| own.1 == key)
-                        .for_each(|own| *own.0 = &[]);
-                }
-                for output in outputs() {
-                    (output.bags).pool_piece(format, first, rows, &mut output.rows_in(outs));
-                }
-            });
-            for output in outputs().filter(|_| is_read) {
-                let is_member = |id: usize| !padding.contains(&ids[id]);
-                output.bags.finish(is_member, output.rows_in(outs));
+        let mut pool = |reader: &InPlace<'_>| {
+            let read = |range, take: Take<'_>| {
+                reader.read(range, &mut |first, rows| {
+                    for key in padding {
+                        let pairs = rows.iter_mut().zip(&ids[first..]);
+                        (pairs.filter(|own| own.1 == key)).for_each(|own| *own.0 = &[]);
+                    }
+                    take(first, rows);
+                });
+            };
+            let is_member = |id: usize| !padding.contains(&ids[id]);
+            for output in outputs() {
+                (output.bags).pool_stored(format, &read, &is_member, output.rows_in(outs));
             }
-            is_read
-        })
+        };
+        detached(py, || table.read_in_place(&read, &options, &mut pool))
     }
 
     /// Prepares the pull of a table's sums. There is none if a bag needs more than its sum.
@@ -569,11 +581,19 @@ impl Batch {
         let outs = Vec::from_iter(sums.iter_mut().map(|own| own.as_mut()?.floats_mut()));
         let mut are_finite = vec![true; outs.len()];
         let of_weights = py.detach(|| {
-            for (at, out) in outs.into_iter().enumerate() {
-                let Some(out) = out else { continue };
-                sum_by_key(&self.parts[at].rows, &features[at], out);
-                are_finite[at] = all_finite(Dtype::F32, out.as_bytes());
-            }
+            let bytes = outs.iter().flatten().map(|out| size_of_val(*out)).sum();
+            let tables = self
+                .parts
+                .iter()
+                .zip(&features)
+                .zip(outs)
+                .zip(&mut are_finite);
+            share(bytes, tables, |(((part, features), out), is_finite)| {
+                if let Some(out) = out {
+                    sum_by_key(&part.rows, features, out);
+                    *is_finite = all_finite(Dtype::F32, out.as_bytes());
+                }
+            });
             Vec::from_iter(reached().map(|own| {
                 let (output, gradient) = own.filter(|own| own.0.trains_weights)?;
                 let rows = &self.parts[output.part].rows;
@@ -626,19 +646,20 @@ pub fn look_up<'py>(
         let is_alone = inputs.iter().filter(is_same).count() == 1;
         let is_pooled =
             is_alone && pulled.is_none() && batch.pool_in_place(given, input, &mut outs)?;
-        let mut part = Part::default();
         let asks_nodes = at_nodes && !is_pooled && pulled.is_none();
         let bags = asks_nodes.then(|| batch.bags_at_nodes(given, input));
-        let bags = bags.transpose()?.flatten();
-        let needs_rows = !is_pooled && bags.is_none();
-        if given.is_trained || needs_rows {
-            part = Part::new(given, input.opened.key_type, &input.ids)?;
-        }
-        if needs_rows {
+        batch.parts.push(Part {
+            is_pulled: !is_pooled,
+            at_nodes: bags.transpose()?.flatten(),
+            ..Part::default()
+        });
+    }
+    let all = batch.parts.iter_mut().zip(tables.iter().zip(&inputs));
+    Part::prepare(all.filter(|(part, (given, _))| given.is_trained || part.needs_rows()))?;
+    for (part, given) in batch.parts.iter_mut().zip(&tables) {
+        if part.needs_rows() {
             part.allocate(given)?;
         }
-        (part.is_pulled, part.at_nodes) = (!is_pooled, bags);
-        batch.parts.push(part);
     }
     if batch.parts.iter().any(|part| part.is_pulled) {
         match pulled {
@@ -658,11 +679,10 @@ pub fn keys_to_pull<'py>(
     features: Vec<Feature<'py>>,
 ) -> PyResult<Vec<Any<'py>>> {
     let (_, inputs) = Batch::new(py, &tables, &features, &[], false)?;
-    let keys = |(given, input): (_, &Input)| {
-        let part = Part::new(given, input.opened.key_type, &input.ids)?;
-        part.key_array(py, part.keys.len())
-    };
-    tables.iter().zip(&inputs).map(keys).collect()
+    let mut parts = Vec::from_iter(tables.iter().map(|_| Part::default()));
+    Part::prepare(parts.iter_mut().zip(tables.iter().zip(&inputs)))?;
+    let keys = |part: &Part| part.key_array(py, part.keys.len());
+    parts.iter().map(keys).collect()
 }
 
 /// Whether all values of a C-contiguous array are finite.

@@ -201,17 +201,17 @@ impl Ticket {
         let within = deadline_of(py, within)?;
         let shape = Shape::of_keys(py, &sizes)?;
         let table = self.table.get();
-        let mut rows = table.own_rows_for(py, out, &self.opened.rows, &shape)?;
+        if out.is_some() {
+            // A wrong `out` must not use up the ticket.
+            table.own_rows_for(py, out, &self.opened.rows, &shape)?;
+        }
         let Some(ticket) = self.ticket.get().and_then(|ticket| lock(ticket).take()) else {
             let line = "the rows were taken already, or were prefetched before a fork";
             return Err(errors::plain(py, "MnemeError", line));
         };
-        let waited = self.opened.rows.fill(py, &mut rows, |bytes| {
-            ticket.wait_into(bytes, within).map(drop)
-        });
-        forward(py)?;
-        waited.map_err(|error| table.error(py, &error))?;
-        Ok(rows.into_array())
+        let rows = detached(py, || ticket.wait(within))?;
+        let rows = rows.map_err(|error| table.error(py, &error))?;
+        Ok(self.opened.rows_of(py, rows, out, &shape)?.into_array())
     }
 }
 

@@ -10,8 +10,10 @@ use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Interrupt, PartFate};
 use mneme_proto::refusal::Refusal;
 use pyo3::exceptions::{PyKeyboardInterrupt, PyTypeError, PyValueError};
+use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
+use pyo3::sync::PyOnceLock;
+use pyo3::types::{PyDict, PyType};
 
 use crate::{callbacks, progress};
 
@@ -107,6 +109,14 @@ pub fn with_message(
         return raised.unwrap_or_else(|| PyKeyboardInterrupt::new_err(()));
     }
     let made = || {
+        if matches!(error, ClientError::Overloaded { .. }) {
+            // A refusal must cost far less than a pull.
+            static CLASS: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+            let class = CLASS.import(py, "mneme.errors", "DeadlineError")?;
+            let exception = class.call1((line,))?;
+            exception.setattr(intern!(py, "table"), table)?;
+            return Ok(PyErr::from_value(exception));
+        }
         let attributes = PyDict::new(py);
         attributes.set_item("table", table)?;
         let exception = plain(py, classify(error, &attributes)?, line);

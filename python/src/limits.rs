@@ -40,8 +40,8 @@ pub const NAMES_KEPT: usize = 4096;
 /// catalogue, a wrong key must not take the whole deadline to be reported.
 pub const RECHECK_WITHIN: Duration = Duration::from_secs(1);
 
-/// Rows of a background pull up to this size are copied into a new array. That is cheaper than the
-/// three arrays that it takes to hand their buffer to numpy.
+/// Rows of a background pull up to this size are copied into a new array. That is cheaper than to
+/// hand their buffer to numpy.
 pub const COPIED_BYTES_MAX: usize = 32 << 10;
 
 /// An event loop polls a pull itself if its rows take at most this. Decrypting and copying them

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::{join, join_all};
 use mneme_client::{
-    ClientError, PullOptions, Refusal, Status, TableId, TablePull, blocking, pull_many,
+    ClientError, PullOptions, Refusal, RowBuffer, Status, TableId, TablePull, blocking, pull_many,
     pull_many_into,
 };
 use tokio::time::timeout_at;
@@ -37,7 +37,7 @@ pub enum Rows {
     /// In [`Pulls::rows`]: the few rows of a table that was open when the call began.
     Shared(Range<usize>),
     /// In a buffer that the job allocates, and that numpy can take over.
-    Own(Vec<u8>),
+    Own(RowBuffer),
 }
 
 /// One table's pull.
@@ -109,6 +109,18 @@ impl Pulls {
         self.parts.iter().all(is_plain)
     }
 
+    /// The error of all parts, if an overload has refused them.
+    pub fn refusal(&self) -> Option<&ClientError> {
+        let errors = self.parts.iter().map(|part| {
+            let error = &**part.outcome.as_ref()?.as_ref().err()?;
+            matches!(error, ClientError::Overloaded { .. }).then_some(error)
+        });
+        errors
+            .clone()
+            .all(|own| own.is_some())
+            .then(|| errors.flatten().next())?
+    }
+
     /// Gives each part its outcome. Open tables share frames, and do not wait for the others.
     pub async fn run(&mut self, client: &blocking::Client, until: Instant) {
         let call = Context {
@@ -160,11 +172,13 @@ async fn pull(parts: &mut [&mut Part], call: Context<'_>, mut shared_rows: &mut 
                     Some(own) => own.len() * table.spec().schema.dim() as usize * size_of::<f32>(),
                     None => part.keys.len() * table.pulled_row_bytes(&part.options),
                 };
-                if let Err(error) = mneme_client::check_room(1, bytes) {
-                    part.outcome = Some(Err(Arc::new(error)));
-                    continue;
+                match RowBuffer::new(bytes) {
+                    Ok(made) => *rows = made,
+                    Err(error) => {
+                        part.outcome = Some(Err(Arc::new(error)));
+                        continue;
+                    }
                 }
-                *rows = vec![0; bytes];
                 rows
             }
         };
@@ -199,18 +213,14 @@ async fn pull(parts: &mut [&mut Part], call: Context<'_>, mut shared_rows: &mut 
 }
 
 impl Part {
-    pub const fn new(
-        table: Option<Arc<blocking::Table>>,
-        keys: KeyRange,
-        options: PullOptions,
-    ) -> Self {
+    pub fn new(table: Option<Arc<blocking::Table>>, keys: KeyRange, options: PullOptions) -> Self {
         Self {
             table,
             lookup: None,
             keys,
             options,
             offsets: None,
-            rows: Rows::Own(Vec::new()),
+            rows: Rows::Own(RowBuffer::default()),
             outcome: None,
         }
     }
@@ -285,7 +295,7 @@ impl Part {
             self.outcome = Some(Err(error));
         } else if self.check() {
             self.options.deadline = Some(call.until.saturating_duration_since(Instant::now()));
-            self.rows = Rows::Own(Vec::new());
+            self.rows = Rows::Own(RowBuffer::default());
             pull(&mut [self], call, &mut []).await;
         }
     }

@@ -3,15 +3,15 @@
 //! A background pull never waits for the catalogue on the caller's thread: its job opens the
 //! tables.
 
-use std::borrow::Cow;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mneme_client::{ClientError, KeyType, PullOptions, TablePull};
+use mneme_client::{ClientError, KeyType, PullOptions, TablePull, admit};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
-use pyo3::{IntoPyObjectExt, PyTraverseError, PyVisit};
+use pyo3::{IntoPyObjectExt, PyTraverseError, PyVisit, intern};
 
 use crate::arrays::{Plain, Shape, check_disjoint, status_array};
 use crate::jobs::Job;
@@ -152,7 +152,7 @@ struct OpenPull<'a, 'py> {
     wanted: Wanted<'a, 'py>,
     opened: Arc<Opened>,
     keys: KeyRange,
-    rows: Plain<'py>,
+    shape: Shape,
 }
 
 /// Pulls on this thread, and puts the rows into `arguments.by_table`. Returns `false` if a table
@@ -169,6 +169,8 @@ fn pull_open(
         link.live(py)?
     };
     let is_name = |own: &Wanted<'_, '_>| own.target.is_instance_of::<PyString>();
+    let is_outdated =
+        |own: &Wanted<'_, '_>, error: &PyErr| is_name(own) && errors::is_bad_argument(py, error);
     let tables = arguments.tables();
     let mut keys = ManyKeys::for_tables(tables.len());
     let mut all = Vec::with_capacity(tables.len());
@@ -184,33 +186,44 @@ fn pull_open(
             arguments.by_table.set_item(&wanted.target, &list)?;
             wanted.keys = list;
         }
-        let is_outdated = |error: &PyErr| is_name(&wanted) && errors::is_bad_argument(py, error);
         let mut shape = Shape::NONE;
-        let range = match keys.read(&wanted.keys, opened.key_type, &mut shape) {
-            Err(error) if is_outdated(&error) => return Ok(false),
+        let keys = match keys.read(&wanted.keys, opened.key_type, &mut shape) {
+            Err(error) if is_outdated(&wanted, &error) => return Ok(false),
             range => range?,
-        };
-        let rows = match wanted.offsets {
-            Some(offsets) => opened.rows.sums(py, offsets.len()),
-            None => opened.rows.out_for(py, wanted.out, &shape),
-        };
-        let rows = match rows {
-            Err(error) if is_outdated(&error) => return Ok(false),
-            rows => rows?,
         };
         all.push(OpenPull {
             wanted,
             opened,
-            keys: range,
-            rows,
+            keys,
+            shape,
         });
     }
+    if let Some(first) = all.first()
+        && first.opened.table(py)?.as_async().is_shedding()
+        && let Err(call) = admit(all.iter().filter_map(|own| {
+            let table = own.opened.table(py).ok()?.as_async();
+            Some((table, keys.lend(&own.keys), own.wanted.options))
+        }))
+    {
+        return Err(refused(&arguments.by_table, &first.opened, &call.into()));
+    }
+    let mut all_rows = Vec::with_capacity(all.len());
+    for own in &all {
+        let rows = match own.wanted.offsets {
+            Some(offsets) => own.opened.rows.sums(py, offsets.len()),
+            None => own.opened.rows.out_for(py, own.wanted.out, &own.shape),
+        };
+        match rows {
+            Err(error) if is_outdated(&own.wanted, &error) => return Ok(false),
+            rows => all_rows.push(rows?),
+        }
+    }
     if !arguments.outs.is_empty() {
-        check_disjoint(py, all.iter().map(|own| &own.rows), OVERLAP)?;
+        check_disjoint(py, all_rows.iter(), OVERLAP)?;
     }
     let mut lent = Vec::with_capacity(all.len());
     let mut has_steps = false;
-    for own in &mut all {
+    for (own, rows) in all.iter().zip(&mut all_rows) {
         let table = own.opened.table(py)?;
         let own_keys = keys.lend(&own.keys);
         let pull = if let Some(offsets) = own.wanted.offsets {
@@ -218,12 +231,12 @@ fn pull_open(
                 table,
                 own_keys,
                 offsets,
-                own.rows.floats_mut().unwrap_or_default(),
+                rows.floats_mut().unwrap_or_default(),
             )
-        } else if own.opened.rows.is_stored(&own.rows, own.keys.len()) {
-            TablePull::new(table, own_keys, own.rows.bytes_mut())
+        } else if own.opened.rows.is_stored(rows, own.keys.len()) {
+            TablePull::new(table, own_keys, rows.bytes_mut())
         } else {
-            TablePull::f32(table, own_keys, own.rows.floats_mut().unwrap_or_default())
+            TablePull::f32(table, own_keys, rows.floats_mut().unwrap_or_default())
         };
         let pull = pull.options(*own.wanted.options);
         has_steps |= pull.has_steps();
@@ -246,11 +259,20 @@ fn pull_open(
     }
     let exception = |(at, error): &(usize, _)| all[*at].opened.origin().exception(py, error);
     raise_first(py, failed.iter().map(exception))?;
-    for OpenPull { wanted, rows, .. } in &all {
+    for (OpenPull { wanted, .. }, rows) in all.iter().zip(&all_rows) {
         let rows = wanted.out.unwrap_or(rows.as_any());
         arguments.by_table.set_item(&wanted.target, rows)?;
     }
     Ok(true)
+}
+
+/// The exception of a call that an overload has refused. Those of its other tables are made when
+/// they are read.
+fn refused(by_table: &Bound<'_, PyDict>, first: &Opened, error: &ClientError) -> PyErr {
+    let py = by_table.py();
+    let exception = errors::of_client(py, Some(&first.rows.table), error);
+    let noted = (exception.value(py)).setattr(intern!(py, "_refused"), by_table.keys());
+    noted.err().unwrap_or(exception)
 }
 
 /// The errors among the results of a call, each with its position.
@@ -459,21 +481,25 @@ impl Delivery {
     }
 
     pub fn deliver<'py>(&self, py: Python<'py>, mut pulls: Pulls) -> PyResult<Any<'py>> {
+        if let (Form::ByTable(by_table), Some(error)) = (&self.form, pulls.refusal())
+            && let Some(first) = self.receivers.first().and_then(|own| own.opened.as_ref())
+        {
+            return Err(refused(by_table.bind(py), first, error));
+        }
         let mut settled = self.settle_all(py, &pulls.parts)?.into_iter();
         let mut failed = Vec::new();
         let mut result = py.None().into_bound(py);
         for (own, part) in self.receivers.iter().zip(&mut pulls.parts) {
             let given = own.out.as_ref().map(|out| out.bind(py));
-            let stored = match &mut part.rows {
-                Rows::Shared(range) => Cow::Borrowed(&pulls.rows[range.clone()]),
-                Rows::Own(rows) => Cow::Owned(std::mem::take(rows)),
-            };
-            let fill = |opened: &Opened| match &part.offsets {
-                Some(offsets) => opened.rows.sums(py, offsets.len()).map(|mut sums| {
-                    sums.bytes_mut().copy_from_slice(&stored);
-                    sums
-                }),
-                None => opened.rows_into(py, stored, given, &own.shape),
+            let mut fill = |opened: &Opened| match (&mut part.rows, &part.offsets) {
+                (Rows::Shared(range), _) => {
+                    opened.rows_into(py, &pulls.rows[range.clone()], given, &own.shape)
+                }
+                (Rows::Own(rows), None) => opened.rows_of(py, take(rows), given, &own.shape),
+                (Rows::Own(rows), Some(offsets)) => {
+                    let shape = Shape::of_keys(py, &[offsets.len(), opened.rows.width])?;
+                    Plain::over(&numpy::dtype::<f32>(py), &shape, take(rows))
+                }
             };
             let filled = match (settled.next(), &own.opened) {
                 (Some(opened), _) => opened.and_then(|opened| fill(&opened)),

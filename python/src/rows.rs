@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mneme_client::{ClientError, Values};
+use mneme_client::{ClientError, RowBuffer, Values, large};
 use mneme_proto::schema::{Dtype, TableSpec};
 use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use numpy::{
@@ -49,7 +49,7 @@ pub struct RowType {
     /// Elements of a row; None where a row is one element of a dtype with a field for each plane.
     pub dim: Option<usize>,
     /// The elements of all planes together.
-    width: usize,
+    pub width: usize,
     /// The dtype that all planes share, if they do.
     element: Option<Dtype>,
     pub row_bytes: usize,
@@ -122,9 +122,8 @@ impl RowType {
             return py.detach(|| pull(bytes));
         };
         let values = out.floats_mut().unwrap_or_default();
-        mneme_client::check_room(values.len() / self.width, self.row_bytes)?;
-        let mut stored = vec![0; values.len() / self.width * self.row_bytes];
-        py.detach(|| pull(&mut stored).map(|()| spec.widen_rows(&stored, values)))
+        let mut stored = RowBuffer::new(values.len() / self.width * self.row_bytes)?;
+        py.detach(|| pull(&mut stored).map(|()| large::widen(spec, &stored, values)))
     }
 
     /// The array that a pull writes to: the caller's, a view of the caller's tensor, or a new one.

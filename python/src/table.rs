@@ -1,6 +1,5 @@
 //! A table: pulls and pushes of numpy arrays.
 
-use std::borrow::Cow;
 use std::cell::Cell;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -8,12 +7,12 @@ use std::time::{Duration, Instant};
 use mneme_admin::import::elements;
 use mneme_admin::reports::Settings;
 use mneme_client::{
-    ClientError, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Refusal, Status,
-    TableId, Values, blocking,
+    ClientError, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Refusal, RowBuffer,
+    Status, TableId, Values, blocking, large,
 };
 use mneme_host::sync::lock;
 use mneme_proto::schema::{KeyType, TableKind};
-use numpy::{PyArray1, PyArrayDescr, PyUntypedArray};
+use numpy::{PyArrayDescr, PyUntypedArray};
 use pyo3::intern;
 use pyo3::prelude::*;
 
@@ -141,44 +140,39 @@ impl Opened {
     pub fn rows_into<'py>(
         &self,
         py: Python<'py>,
-        stored: Cow<'_, [u8]>,
+        stored: &[u8],
         out: Option<&Bound<'py, PyAny>>,
         keys: &Shape,
     ) -> PyResult<Plain<'py>> {
-        if stored.len() > COPIED_BYTES_MAX || out.is_some() || self.rows.quantized.is_some() {
-            return self.convert_rows(py, stored, out, keys);
-        }
-        let mut made = self.rows.out_for(py, None, keys)?;
-        made.bytes_mut().copy_from_slice(&stored);
-        Ok(made)
-    }
-
-    fn convert_rows<'py>(
-        &self,
-        py: Python<'py>,
-        stored: Cow<'_, [u8]>,
-        out: Option<&Bound<'py, PyAny>>,
-        keys: &Shape,
-    ) -> PyResult<Plain<'py>> {
-        let is_large = stored.len() > COPIED_BYTES_MAX;
-        if is_large && out.is_none() && self.rows.quantized.is_none() {
-            let rows = PyArray1::from_vec(py, stored.into_owned());
-            let rows = rows.call_method1("view", (&self.rows.dtype,))?;
-            let rows = rows.call_method1("reshape", (keys.of_rows(self.rows.dim).sizes(),))?;
-            return self.rows.out_for(py, Some(&rows), keys);
-        }
         let mut out = self.rows.out_for(py, out, keys)?;
-        let count = stored.len() / self.rows.row_bytes;
-        if !self.rows.is_stored(&out, count) {
+        if self.rows.quantized.is_some() || out.bytes().len() != stored.len() {
             let (spec, to) = (self.table(py)?.spec(), out.floats_mut().unwrap_or_default());
-            py.detach(|| spec.widen_rows(&stored, to));
-        } else if is_large {
+            py.detach(|| large::widen(&spec, stored, to));
+        } else if stored.len() > COPIED_BYTES_MAX {
             let to = out.bytes_mut();
-            py.detach(|| to.copy_from_slice(&stored));
+            py.detach(|| large::copy(stored, to));
         } else {
-            out.bytes_mut().copy_from_slice(&stored);
+            out.bytes_mut().copy_from_slice(stored);
         }
         Ok(out)
+    }
+
+    /// As [`Opened::rows_into`]. A large buffer becomes the new array.
+    pub fn rows_of<'py>(
+        &self,
+        py: Python<'py>,
+        stored: RowBuffer,
+        out: Option<&Bound<'py, PyAny>>,
+        keys: &Shape,
+    ) -> PyResult<Plain<'py>> {
+        if stored.len() <= COPIED_BYTES_MAX || out.is_some() || self.rows.quantized.is_some() {
+            return self.rows_into(py, &stored, out, keys);
+        }
+        Plain::over(
+            self.rows.dtype.bind(py),
+            &keys.of_rows(self.rows.dim),
+            stored,
+        )
     }
 
     pub fn origin(&self) -> Origin {

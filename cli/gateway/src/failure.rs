@@ -52,6 +52,7 @@ fn is_transient(error: &ClientError) -> bool {
             push.refusals().all(may_pass)
         }
         ClientError::Catalogue(error) => matches!(error, CatalogueError::Unreachable { .. }),
+        ClientError::Overloaded { .. } => true,
         _ => false,
     }
 }

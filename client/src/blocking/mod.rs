@@ -22,6 +22,7 @@ mod internal;
 mod jobs;
 mod many;
 mod pull;
+mod spread;
 
 use std::sync::Arc;
 
@@ -33,6 +34,7 @@ use crate::error::ClientError;
 use crate::interrupt::Interrupts;
 use crate::settings::ClientSettings;
 use crate::table::scan::ScanRows;
+use crate::{PullOptions, Status};
 
 #[doc(hidden)]
 pub use crate::pull::call::event_loop::{EventLoop, Polled};
@@ -182,6 +184,16 @@ impl Engram {
     #[must_use]
     pub const fn table(&self) -> &Table {
         &self.table
+    }
+
+    pub(crate) fn pull_ids(
+        &self,
+        ids: &[u64],
+        out: &mut [u8],
+        statuses: &mut [Status],
+        options: &PullOptions,
+    ) -> Result<(), ClientError> {
+        self.table.pull_into(ids, out, statuses, options)
     }
 
     /// Starts fetching the rows of these tokens and returns at once. The client's background thread

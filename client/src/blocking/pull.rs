@@ -1,35 +1,31 @@
 //! The blocking driver of pulls. While a call needs only mapped memory, the row cache and open TCP
 //! connections, the caller's thread does all its work and never enters the runtime.
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
 use futures::FutureExt;
 use mneme_host::clock;
+use mneme_host::pieces::is_large;
 use mneme_net::tcp::readable;
 use tokio::time::timeout;
 
 use super::Table;
 use super::driver::Driver;
-use crate::limits::{
-    DIRECT_WAIT, FRAME_ROWS_BYTES, IN_PLACE_PIECE_BYTES, REFUSALS_PER_YIELD, THREAD_SWITCH,
-};
+use crate::limits::{DIRECT_WAIT, FRAME_ROWS_BYTES, THREAD_SWITCH};
 use crate::paths::frames::coalescer::Coalescer;
 use crate::pull::call::{Call, DrivenBy, Slot};
 use crate::pull::reused::Pooled;
 use crate::pull::{Outcome, PullArgs};
 use crate::signal::Signal;
-use crate::{PullOptions, Status};
+use crate::{InPlace, PullOptions};
 
 /// What a thread keeps from call to call.
 struct Caller {
     /// The thread sleeps on this while another one reads its answers.
     signal: Arc<Signal>,
     waker: Waker,
-    /// The number of consecutive calls that were refused in an overload.
-    refusals: Cell<u32>,
 }
 
 impl Caller {
@@ -38,7 +34,6 @@ impl Caller {
         Self {
             waker: Arc::clone(&signal).into(),
             signal,
-            refusals: Cell::new(0),
         }
     }
 }
@@ -46,6 +41,10 @@ impl Caller {
 impl Driver {
     pub(super) fn pull(&self, tables: &mut [Slot<'_>]) {
         thread_local!(static CALLER: Caller = Caller::new());
+        let bytes = tables.iter().map(|own| own.args.out.rows.len()).sum();
+        if is_large(bytes) && self.spread(tables, bytes) {
+            return;
+        }
         if CALLER.try_with(|own| self.pull_by(tables, own)).is_err() {
             self.pull_by(tables, &Caller::new());
         }
@@ -96,11 +95,6 @@ impl Driver {
             call.mark_readable(ready);
         }
         busy.end();
-        let refusals = (caller.refusals.get() + 1) * u32::from(call.was_refused());
-        caller.refusals.set(refusals % REFUSALS_PER_YIELD);
-        if refusals == REFUSALS_PER_YIELD {
-            std::thread::yield_now();
-        }
         if call.end() {
             // Other callers wait for a shared frame, and the jobs' thread may be too busy for it.
             self.wake_background_thread();
@@ -130,27 +124,18 @@ impl Driver {
 }
 
 impl Table {
-    /// Reads rows in place, and passes them to `take` in pieces, each with its first position. If
-    /// this returns false, the caller must discard all pieces and make an ordinary pull.
+    /// Lets `work` read the rows of `keys` in place. If this returns false, the caller must discard
+    /// what it has read, and make an ordinary pull.
     #[doc(hidden)]
     #[must_use]
     pub fn read_in_place(
         &self,
         keys: &[u64],
         options: &PullOptions,
-        take: &mut dyn FnMut(usize, &mut [&[u8]]),
+        work: &mut dyn FnMut(&InPlace<'_>),
     ) -> bool {
-        thread_local!(static PIECE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
-        let row_bytes = self.inner.pulled_row_bytes(options);
-        let count = (IN_PLACE_PIECE_BYTES / row_bytes).min(keys.len()).max(1);
-        let mut rows = PIECE.take();
-        rows.resize(rows.len().max(count * row_bytes), 0);
-        let mut statuses = vec![Status::Found; count];
-        let mut args = (self.inner).pull_args(keys, &mut rows, &mut statuses, options);
-        let is_read = args.read_pieces(take);
-        drop(args);
-        PIECE.set(rows);
-        is_read
+        let mut args = self.inner.pull_args(keys, &mut [], &mut [], options);
+        args.read_pieces(work).is_some()
     }
 
     #[inline(always)]

@@ -35,6 +35,7 @@ use mneme_proto::refusal::Refusal;
 pub use ticket::Ticket;
 pub use vocabulary::Vocabulary;
 
+use crate::buffers::RowBuffer;
 use crate::error::ClientError;
 use crate::limits::{PREFETCH_BYTES_KEPT, PREFETCHES_KEPT};
 use crate::options::PullOptions;
@@ -121,7 +122,6 @@ struct Buffers {
     compressed: Vec<i64>,
     ids: Vec<u64>,
     statuses: Vec<Status>,
-    rows: Vec<u8>,
 }
 
 #[mneme_macros::blocking]
@@ -206,7 +206,7 @@ impl Engram {
     ///
     /// # Errors
     /// As [`Engram::row_ids`] and [`Table::pull`].
-    #[blocking(busy_poll)]
+    #[blocking(same_body)]
     pub async fn pull_into(
         &self,
         texts: &[Tokens<'_>],
@@ -221,7 +221,7 @@ impl Engram {
             deadline,
             ..PullOptions::default()
         };
-        let pulled = self.table.pull_into(ids, out, statuses, &options).await;
+        let pulled = self.pull_ids(ids, out, statuses, &options).await;
         self.keep(buffers);
         pulled.map(|()| shape)
     }
@@ -242,9 +242,18 @@ impl Engram {
     ) -> Result<Ticket, ClientError> {
         let mut buffers = self.buffers();
         let shape = self.hash_into(texts, layer, &mut buffers)?;
-        crate::check_room(shape.rows(), shape.row_bytes)?;
-        buffers.rows.resize(shape.bytes(), 0);
-        Ok(Ticket::begin(self.clone(), shape, buffers))
+        let rows = RowBuffer::new(shape.rows().saturating_mul(shape.row_bytes))?;
+        Ok(Ticket::begin(self.clone(), shape, buffers, rows))
+    }
+
+    async fn pull_ids(
+        &self,
+        ids: &[u64],
+        out: &mut [u8],
+        statuses: &mut [Status],
+        options: &PullOptions,
+    ) -> Result<(), ClientError> {
+        self.table.pull_into(ids, out, statuses, options).await
     }
 
     /// Puts the row ids of these tokens into the buffers, and makes room for their statuses.
@@ -295,7 +304,7 @@ impl Engram {
 
     /// Keeps buffers for the next lookup, unless they have grown large or there are enough.
     fn keep(&self, buffers: Buffers) {
-        let bytes = buffers.rows.capacity() + buffers.ids.capacity() * size_of::<u64>();
+        let bytes = buffers.ids.capacity() * size_of::<u64>();
         let mut spare = lock(&self.spare);
         if spare.len() < PREFETCHES_KEPT && bytes <= PREFETCH_BYTES_KEPT {
             spare.push(buffers);

@@ -1,14 +1,19 @@
 //! Prefetch tickets: rows that are requested early and collected when the model needs them.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::{Either, select};
+use mneme_host::blocking::{block_on, spawn_blocking};
 use tokio::sync::oneshot;
 
 use super::{Buffers, Engram, Shape};
 use crate::error::{ClientError, NodeFault};
+use crate::limits::PREFETCH_THREAD_FROM_BYTES;
 use crate::options::PullOptions;
 use crate::task::AbortOnDrop;
+use crate::{RowBuffer, large};
 
 /// A prefetch in progress. Dropping the ticket cancels the fetch.
 #[derive(Debug)]
@@ -18,7 +23,7 @@ pub struct Ticket {
     fetch: Fetch,
 }
 
-type Fetched = (Buffers, Result<(), ClientError>);
+type Fetched = Result<RowBuffer, ClientError>;
 
 #[derive(Debug)]
 enum Fetch {
@@ -32,24 +37,38 @@ enum Fetch {
     },
 }
 
-async fn fetch(engram: Engram, mut buffers: Buffers) -> Fetched {
-    let Buffers {
-        ids,
-        statuses,
-        rows,
-        ..
-    } = &mut buffers;
+async fn fetch(engram: Engram, mut buffers: Buffers, mut rows: RowBuffer) -> Fetched {
+    let Buffers { ids, statuses, .. } = &mut buffers;
     let options = PullOptions::default();
-    let pulled = engram.table.pull_into(ids, rows, statuses, &options).await;
-    (buffers, pulled)
+    let pulled = engram.pull_ids(ids, &mut rows, statuses, &options).await;
+    engram.keep(buffers);
+    pulled.map(|()| rows)
+}
+
+/// Runs a fetch on a thread of the runtime's pool. Dropping the future ends it.
+async fn on_another_thread(fetch: impl Future<Output = Fetched> + Send + 'static) -> Fetched {
+    let (_wanted, unwanted) = oneshot::channel::<()>();
+    let run = move || match block_on(select(pin!(fetch), unwanted)) {
+        Either::Left((fetched, _)) => fetched,
+        Either::Right(_) => Err(ClientError::Interrupted),
+    };
+    let ended = AbortOnDrop(spawn_blocking(run)).ended().await;
+    ended.unwrap_or(Err(ClientError::Interrupted))
 }
 
 #[mneme_macros::blocking]
 impl Ticket {
     /// Polls the fetch once on the caller's thread, so that the requests are written before the
-    /// caller continues. A read from mapped memory even completes here. A task does the rest.
-    pub(super) fn begin(engram: Engram, shape: Shape, buffers: Buffers) -> Self {
-        let mut fetching = Box::pin(fetch(engram.clone(), buffers));
+    /// caller continues. A small read from mapped memory even completes here. A task does the rest.
+    pub(super) fn begin(engram: Engram, shape: Shape, buffers: Buffers, rows: RowBuffer) -> Self {
+        let is_long =
+            rows.len() >= PREFETCH_THREAD_FROM_BYTES && engram.table.mapped().was_mapped();
+        let fetching = fetch(engram.clone(), buffers, rows);
+        let mut fetching = if is_long {
+            on_another_thread(fetching).boxed()
+        } else {
+            fetching.boxed()
+        };
         let fetch = match fetching.as_mut().now_or_never() {
             Some(fetched) => Fetch::Done(fetched),
             None => {
@@ -103,29 +122,30 @@ impl Ticket {
             let wanted = format!("{} B", self.shape.bytes());
             return Err(ClientError::shape("the buffer", found, wanted));
         }
+        self.wait(within).await.map(|rows| large::copy(&rows, out))
+    }
+
+    /// As [`Ticket::wait_into`], but returns the rows without a copy.
+    ///
+    /// # Errors
+    /// As [`Ticket::wait_into`].
+    #[blocking(busy_poll)]
+    pub async fn wait(self, within: Option<Duration>) -> Result<RowBuffer, ClientError> {
         let late = |why| ClientError::Prefetch {
             table: self.engram.table.name(),
             why,
         };
-        let (buffers, pulled) = match self.fetch {
-            Fetch::Done(fetched) => fetched,
-            Fetch::Waiting { task, .. } => {
-                let ended = match within {
-                    None => task.ended().await,
-                    Some(within) => tokio::time::timeout(within, task.ended())
-                        .await
-                        .map_err(|_| late(NodeFault::Deadline("prefetched rows")))?,
-                };
-                ended.ok_or_else(|| {
-                    let why = "the runtime that fetched rows has ended".into();
-                    late(NodeFault::Lost(why))
-                })?
-            }
+        let task = match self.fetch {
+            Fetch::Done(fetched) => return fetched,
+            Fetch::Waiting { task, .. } => task,
         };
-        if pulled.is_ok() {
-            out.copy_from_slice(&buffers.rows);
-        }
-        self.engram.keep(buffers);
-        pulled
+        let ended = match within {
+            None => task.ended().await,
+            Some(within) => tokio::time::timeout(within, task.ended())
+                .await
+                .map_err(|_| late(NodeFault::Deadline("prefetched rows")))?,
+        };
+        let why = "the runtime that fetched rows has ended";
+        ended.unwrap_or_else(|| Err(late(NodeFault::Lost(why.into()))))
     }
 }

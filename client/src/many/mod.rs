@@ -6,17 +6,21 @@ mod versions;
 use std::cmp::Reverse;
 use std::iter::once_with;
 
+use mneme_host::pieces::share;
 use mneme_proto::frame::{Missing, PushMode, Status};
 use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
 
 use self::sums::Bags;
+use crate::buffers::RowBuffer;
 use crate::client::Client;
 use crate::error::ClientError;
+use crate::limits::TABLES_SHARED_FROM_KEYS;
 use crate::options::{PullOptions, PushReport, Values};
 use crate::paths::frames::together::together;
 use crate::pull::Failure;
 use crate::pull::call::{self, Slot};
+use crate::pull::gate::{Refused, admit};
 use crate::pull::widen::Widening;
 use crate::room::check_room;
 use crate::settings::PushSettings;
@@ -36,7 +40,8 @@ pub enum Keys<'a> {
 }
 
 impl Keys<'_> {
-    const fn len(self) -> usize {
+    #[inline]
+    pub(crate) const fn len(self) -> usize {
         match self {
             Self::Numbers(keys) => keys.len(),
             Self::Strings(ids) => ids.len(),
@@ -91,7 +96,7 @@ struct Converted {
     keys: Vec<u64>,
     widening: Option<Widening>,
     /// The rows as they are stored, if there is a `widening`.
-    stored: Vec<u8>,
+    stored: RowBuffer,
     /// The bags of a pull of sums.
     bags: Option<Bags>,
 }
@@ -228,6 +233,13 @@ impl<'a, T> TablePull<'a, T> {
         failures: &mut Failures,
         handle: impl Fn(&'a T) -> Result<&'a Table, ClientError>,
     ) -> Vec<Slot<'p>> {
+        if (all.first()).is_some_and(|own| handle(own.table).is_ok_and(Table::is_shedding))
+            && let Err(call) = Self::admit(all, &handle)
+        {
+            let refused = |index| (index, Failure::Refused(call.clone()));
+            failures.extend((0..all.len()).rev().map(refused));
+            return Vec::new();
+        }
         let keys = all.iter().map(Self::len).sum();
         if check_room(keys, 1).is_err() {
             let failed = |index| {
@@ -242,12 +254,14 @@ impl<'a, T> TablePull<'a, T> {
         statuses.resize(keys, Status::Missing);
         let mut statuses = &mut statuses[..];
         let (mut tables, count, mut clock_ns) = (Vec::new(), all.len(), None);
+        let is_shared =
+            keys >= TABLES_SHARED_FROM_KEYS && all.iter().all(|own| own.len() <= keys / 4);
         for (index, own) in all.iter_mut().enumerate() {
             let own_statuses;
             (own_statuses, statuses) = statuses.split_at_mut(own.len());
             let begun = handle(own.table).and_then(|table| {
                 let (keys, rows, options) = own.buffers(table)?;
-                if tables.capacity() == 0 || table.mapped().was_mapped() {
+                if !is_shared && (tables.capacity() == 0 || table.mapped().was_mapped()) {
                     let mut args = table.pull_args(keys, rows, own_statuses, options);
                     if let Some(outcome) = args.read_in_place(&mut clock_ns) {
                         // After a complete read it owns nothing, so skip its drop code.
@@ -269,7 +283,20 @@ impl<'a, T> TablePull<'a, T> {
                 failures.push((index, error.into()));
             }
         }
+        if is_shared {
+            read_side_by_side(&mut tables, failures);
+        }
         tables
+    }
+
+    #[cold]
+    fn admit(
+        all: &[Self],
+        handle: &impl Fn(&'a T) -> Result<&'a Table, ClientError>,
+    ) -> Result<(), Refused> {
+        admit(
+            (all.iter()).filter_map(|own| Some((handle(own.table).ok()?, own.keys, &own.options))),
+        )
     }
 
     /// Its integer keys, the buffer for its rows as they are stored, and its options.
@@ -365,7 +392,7 @@ impl Converted {
                 }
                 if let Some(widening) = table.widening(count, numbers, options)? {
                     let own = own.get_or_insert_default();
-                    (own.stored, own.widening) = (widening.rows(), Some(widening));
+                    (own.stored, own.widening) = (widening.rows()?, Some(widening));
                 }
                 out.as_mut_bytes()
             }
@@ -383,6 +410,31 @@ impl Converted {
             Keys::Strings(_) => (hashed, rows),
         })
     }
+}
+
+/// Reads a large call of many tables in place, and leaves those that need more.
+#[cold]
+fn read_side_by_side(tables: &mut Vec<Slot<'_>>, failures: &mut Failures) {
+    let mut outcomes = Vec::from_iter(tables.iter().map(|_| None));
+    let mapped = tables
+        .iter()
+        .filter(|own| own.args.puller.mapped.was_mapped());
+    let bytes = mapped.map(|own| own.args.out.rows.len()).sum();
+    share(
+        bytes,
+        tables.iter_mut().zip(&mut outcomes),
+        |(own, outcome)| {
+            *outcome = own.args.read_in_place(&mut None);
+        },
+    );
+    let mut outcomes = outcomes.into_iter();
+    tables.retain(|own| {
+        let Some(outcome) = outcomes.next().flatten() else {
+            return true;
+        };
+        failures.extend(outcome.err().map(|error| (own.index, error.into())));
+        false
+    });
 }
 
 /// A call's failed pulls, with their indexes. [`add_failures`] sorts them in descending order.
@@ -415,10 +467,10 @@ pub struct PullFailure<'a> {
 }
 
 impl PullFailure<'_> {
-    /// Whether the error is known to be [`ClientError::Unavailable`] because of the deadline.
+    /// Whether the error is known to be one for which [`ClientError::is_deadline`] is true.
     #[must_use]
     pub const fn is_late(&self) -> bool {
-        matches!(self.failure, Failure::Late)
+        matches!(self.failure, Failure::Late | Failure::Refused(_))
     }
 }
 
@@ -515,7 +567,8 @@ impl Client {
     /// Pulls from several tables at once. Their requests to one node share frames. Returns what
     /// [`Table::pull`] returns for each pull, in order; one that fails does not fail the others.
     /// A node answers a frame as a whole, so its tables wait for the slowest of them. All pulls
-    /// of one sealed table read the same version.
+    /// of one sealed table read the same version. In an overload, a call is sent or
+    /// [refused](ClientError::Overloaded) as a whole.
     pub async fn pull_many(
         &self,
         pulls: Vec<TablePull<'_>>,

@@ -12,6 +12,7 @@ use crate::limits::SUMS_SAVE_BYTES_MIN;
 use crate::options::PullOptions;
 use crate::room::check_room;
 use crate::table::Table;
+use crate::table::strings::with_string_ids;
 
 /// The bags of one pull.
 #[derive(Debug)]
@@ -107,6 +108,12 @@ impl Table {
         if let Some(numbers) = numbers {
             let mut statuses = vec![Status::Missing; keys.len()];
             let mut args = self.pull_args(numbers, &mut [], &mut statuses, &options);
+            if let Some(summed) = args.sum_in_place(&bags.bounds, out) {
+                return summed.map(|()| statuses).map_err(|error| match keys {
+                    Keys::Numbers(_) => error,
+                    Keys::Strings(ids) => with_string_ids(error, ids),
+                });
+            }
             if args.sum_at_nodes(&bags.bounds, out).await.is_some() {
                 return Ok(statuses);
             }

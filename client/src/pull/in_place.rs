@@ -3,28 +3,94 @@
 //! A table's shards are mapped once its pulls justify the cost. They are read under a lease, which
 //! the pulls have renewed in the background.
 
-use std::sync::Arc;
+use std::cell::Cell;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use mneme_host::sync::lock;
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::map::TableState;
+use mneme_proto::pooling::{Format, Piece, Sums};
 
 use super::{PullArgs, check_missing};
 use crate::clock::now_ns;
+use crate::counts::are_all_found;
 use crate::error::ClientError;
-use crate::limits::READ_KEYS;
-use crate::options::{Out, PathChoice};
+use crate::large;
+use crate::limits::{IN_PLACE_PIECE_BYTES, READ_KEYS};
+use crate::options::Out;
 use crate::paths::rows::attach_policy::AttachDecision;
 use crate::paths::rows::mapped::MappedShards;
 use crate::router::Router;
 
+/// Reads the rows of a pull without a buffer for all of them. Several threads may do so at once.
+/// It is for bindings.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct InPlace<'a> {
+    mapped: &'a MappedShards,
+    keys: &'a [u64],
+    policy: Missing,
+    absent: Mutex<Vec<usize>>,
+    has_failed: AtomicBool,
+}
+
+impl InPlace<'_> {
+    /// Gives `take` the rows at these `positions` in one or more pieces, each with its first
+    /// position. Rows that may change are copied first.
+    pub fn read(&self, positions: Range<usize>, take: &mut dyn FnMut(usize, &mut [&[u8]])) {
+        if positions.is_empty() {
+            take(positions.start, &mut []);
+        } else if self.has_failed.load(Ordering::Relaxed) || !self.try_read(positions, take) {
+            self.has_failed.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn try_read(&self, positions: Range<usize>, take: &mut dyn FnMut(usize, &mut [&[u8]])) -> bool {
+        thread_local!(static PIECE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
+        let (mapped, keys) = (self.mapped, &self.keys[positions.clone()]);
+        if mapped.lends() {
+            let mut pieces = keys.chunks(READ_KEYS).zip(positions.step_by(READ_KEYS));
+            return pieces.all(|(keys, first)| mapped.lend(keys, |rows| take(first, rows)));
+        }
+        let row_bytes = mapped.row_bytes();
+        let step = (IN_PLACE_PIECE_BYTES / row_bytes).clamp(1, keys.len());
+        let (mut rows, mut statuses) = (PIECE.take(), vec![Status::Found; step]);
+        rows.resize(rows.len().max(step * row_bytes), 0);
+        let is_read = (keys.chunks(step).zip(positions.step_by(step))).all(|(keys, first)| {
+            let mut piece = Out {
+                rows: &mut rows[..keys.len() * row_bytes],
+                statuses: &mut statuses[..keys.len()],
+                row_bytes,
+            };
+            let rest = &mut Vec::new();
+            let is_read = mapped.read(keys, self.policy, &mut piece, rest) && rest.is_empty();
+            if is_read {
+                if !are_all_found(piece.statuses) {
+                    let all = (first..).zip(&*piece.statuses);
+                    let absent = all.filter(|(_, status)| **status != Status::Found);
+                    lock(&self.absent).extend(absent.map(|(at, _)| at));
+                }
+                take(
+                    first,
+                    &mut Vec::from_iter(piece.rows.chunks_exact(row_bytes)),
+                );
+            }
+            is_read
+        });
+        PIECE.set(rows);
+        is_read
+    }
+}
+
 impl PullArgs<'_> {
-    /// Whether mapped memory can answer the pull. It cannot if the pull needs optimizer state,
-    /// which is private to the node, or may create rows in a sealed table, which the node refuses.
+    /// Whether mapped memory can answer the pull. It cannot if the pull may create rows in a sealed
+    /// table, which the node refuses.
     #[inline]
     pub(super) fn may_read_in_place(&self) -> bool {
-        matches!(self.options.path, PathChoice::Auto | PathChoice::Local)
-            && !self.options.with_state
+        self.options.may_be_in_place()
             && (self.options.missing != Missing::Init || self.is_mutable())
     }
 
@@ -66,38 +132,72 @@ impl PullArgs<'_> {
         Some(outcome)
     }
 
-    /// Reads all rows in place, and gives them to `take` in pieces, each with its first position.
-    /// Rows that may change are copied, as many at a time as the buffers take. Unless it returns
-    /// true, what `take` got is incomplete or invalid.
-    pub(crate) fn read_pieces(&mut self, take: &mut dyn FnMut(usize, &mut [&[u8]])) -> bool {
-        let (keys, counts) = (self.keys, &self.puller.counts);
-        let policy = self.options.missing;
-        let mut missing = 0;
-        let read = self.checked_read(&mut None, |mapped, out, rest| {
-            if mapped.lends() {
-                let mut pieces = keys.chunks(READ_KEYS).zip((0..).step_by(READ_KEYS));
-                return pieces.all(|(keys, first)| mapped.lend(keys, |rows| take(first, rows)));
-            }
-            let (step, row_bytes) = (out.statuses.len(), out.row_bytes);
-            keys.chunks(step).enumerate().all(|(number, keys)| {
-                let Some(rows) = out.rows.get_mut(..keys.len() * row_bytes) else {
-                    return false;
-                };
-                let mut piece = Out {
-                    rows,
-                    statuses: &mut out.statuses[..keys.len()],
-                    row_bytes,
-                };
-                let is_read = mapped.read(keys, policy, &mut piece, rest) && rest.is_empty();
-                if is_read {
-                    missing += counts.missing(keys, piece.statuses);
-                    let mut rows = Vec::from_iter(piece.rows.chunks_exact(row_bytes));
-                    take(number * step, &mut rows);
-                }
-                is_read
-            })
-        });
-        read.map(|()| counts.add_missing(missing)).is_some()
+    /// Lets `work` read all rows in place. Returns the positions of the keys without a row, in any
+    /// order. After `None`, what `work` has read is incomplete or invalid.
+    pub(crate) fn read_pieces(&mut self, work: &mut dyn FnMut(&InPlace<'_>)) -> Option<Vec<usize>> {
+        let (keys, policy, mut absent) = (self.keys, self.options.missing, Vec::new());
+        self.checked_read(&mut None, |mapped, _, _| {
+            let reader = InPlace {
+                mapped,
+                keys,
+                policy,
+                absent: Mutex::default(),
+                has_failed: false.into(),
+            };
+            work(&reader);
+            absent = std::mem::take(&mut lock(&reader.absent));
+            !reader.has_failed.into_inner()
+        })?;
+        self.puller.counts.add_missing(absent.len());
+        Some(absent)
+    }
+
+    /// Adds up bags of rows as they are read in place, and sets the statuses. `None` if a row needs
+    /// a request.
+    pub(crate) fn sum_in_place(
+        &mut self,
+        bounds: &[usize],
+        values: &mut [f32],
+    ) -> Option<Result<(), ClientError>> {
+        let absent = self.read_pieces(&mut |reader| {
+            let spec = &reader.mapped.router.spec;
+            let (format, dim) = (Format::of(spec), spec.schema.dim() as usize);
+            let stride = dim;
+            large::for_bags(
+                bounds,
+                Sums {
+                    values,
+                    dim,
+                    stride,
+                },
+                |bags, out| {
+                    let bounds = &bounds[bags.start..=bags.end];
+                    reader.read(bounds[0]..bounds[bags.len()], &mut |first, rows| {
+                        let piece = Piece {
+                            rows,
+                            first,
+                            bounds,
+                            weights: None,
+                        };
+                        large::sum(
+                            format,
+                            piece,
+                            Sums {
+                                values: out.values,
+                                ..out
+                            },
+                        );
+                    });
+                },
+            );
+        })?;
+        let is_default = self.options.missing == Missing::Default;
+        self.out.statuses.fill(Status::Found);
+        for at in absent {
+            self.out.statuses[at] = [Status::Missing, Status::Default][usize::from(is_default)];
+        }
+        let outcome = check_missing(self.keys, self.out.statuses, self.options.missing);
+        Some(outcome.inspect_err(|error| self.count_failure_in_place(error)))
     }
 
     /// Runs `read` under a valid lease and map. `read` lists the positions that it could not read,

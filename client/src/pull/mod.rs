@@ -1,5 +1,6 @@
 //! Pulls. A call is a list of tables with their keys, of which one table is the simplest case.
 //!
+//! * [`gate`]: refuses a call whose nodes are overloaded.
 //! * [`call`]: makes the first attempt for a call's tables, with one request for each node. It has
 //!   the async driver. The blocking one, on the caller's thread, is `blocking::pull`.
 //! * [`stages`]: the state machine of a table that needs more: attaching, the cache, READs and
@@ -8,6 +9,7 @@
 //! * [`one_sided`]: rows of other hosts, by RDMA READ. [`to_device`]: the same into a GPU.
 //! * [`plan`]: the other keys of all tables without duplicates, by shard and node, cut into frames.
 //! * [`scatter`]: from an answer into the caller's buffer. [`sums`]: rows that the nodes add up.
+//! * [`ranges`]: cuts a large pull for several threads.
 //! * [`widen`]: rows as f32. [`reused`]: the buffers that a thread keeps between calls.
 //! * [`trouble`]: counts the tables' pulls, and explains a call that was slow or has failed.
 //!
@@ -17,9 +19,11 @@
 
 pub(crate) mod call;
 mod frames;
-mod in_place;
+pub(crate) mod gate;
+pub(crate) mod in_place;
 mod one_sided;
 pub(crate) mod plan;
+mod ranges;
 pub(crate) mod reused;
 mod scatter;
 mod stages;
@@ -56,7 +60,7 @@ use scatter::{Failed, unavailable};
 #[derive(Debug)]
 pub(crate) struct Puller {
     pub(crate) cluster: Arc<ClusterLinks>,
-    map: Arc<CachedMap>,
+    pub(crate) map: Arc<CachedMap>,
     /// The table's shards that are mapped into this process.
     pub(crate) mapped: Arc<MappedTable>,
     /// The table's shards that are read by RDMA READ.
@@ -66,6 +70,8 @@ pub(crate) struct Puller {
     pub(crate) read_in_place: ReadCounts,
     pub(crate) read_by_rdma: ReadCounts,
     row_cache: TableCache,
+    /// The size of a key and its row, when the table was opened.
+    key_bytes: u64,
     latencies: Latencies,
     /// Whether a pull has waited for shards to be mapped.
     has_awaited_attach: AtomicBool,
@@ -82,6 +88,8 @@ pub(crate) struct PullArgs<'a> {
     pub(crate) within: Duration,
     /// Whether unavailable keys are reported instead of failing the pull.
     pub(crate) is_partial: bool,
+    /// Whether it is one of the [`ranges`] of a pull, which is counted as a whole.
+    pub(crate) is_range: bool,
     /// Whether the row cache is neither read nor given memory for the table.
     pub(crate) skips_cache: bool,
     /// Whether it is part of a [`call::Call`], which counts it.
@@ -101,6 +109,7 @@ pub(crate) enum Failure {
     Error(Box<ClientError>),
     /// No key was served in time. The error is built lazily, because in an overload few are read.
     Late,
+    Refused(gate::Refused),
 }
 
 impl From<ClientError> for Failure {
@@ -111,13 +120,15 @@ impl From<ClientError> for Failure {
 
 impl Failure {
     pub(crate) fn is_interrupt(&self) -> bool {
-        matches!(self, Self::Error(error) if matches!(**error, ClientError::Interrupted))
+        matches!(self, Self::Error(error) if error.is_interrupt())
     }
 
     #[cold]
     pub(crate) fn into_error(self, of: &PullArgs<'_>) -> ClientError {
-        if let Self::Error(error) = self {
-            return *error;
+        match self {
+            Self::Error(error) => return *error,
+            Self::Refused(call) => return call.into(),
+            Self::Late => {}
         }
         let router = of.puller.map.router();
         let routes = of.options.routes(&router);
@@ -169,6 +180,7 @@ impl Puller {
             read_in_place: ReadCounts::default(),
             read_by_rdma: ReadCounts::default(),
             row_cache: TableCache::new(&map.cluster.row_caches),
+            key_bytes: (size_of::<u64>() + map.router().default_row.len()) as u64,
             latencies: Latencies::default(),
             has_awaited_attach: false.into(),
         }

@@ -74,7 +74,9 @@ impl<'a> Trouble<'a> {
         took: Duration,
     ) {
         let puller = args.puller;
-        puller.counts.pulls.count(args.keys.len(), took);
+        if !args.is_range {
+            puller.counts.pulls.count(args.keys.len(), took);
+        }
         let has_failed = outcome.is_some_and(|own| !own.as_ref().is_ok_and(Vec::is_empty));
         if has_failed || took >= puller.cluster.calls.slow_after {
             let error = || match outcome {
@@ -92,7 +94,7 @@ impl<'a> Trouble<'a> {
         }
     }
 
-    /// Adds tables that have no rows by their deadline, or were refused if `took` is zero.
+    /// Adds tables that have no rows by their deadline.
     pub(super) fn add_late<'t>(
         own: &mut Option<Box<Self>>,
         late: impl Iterator<Item = &'t PullArgs<'a>>,
@@ -112,8 +114,8 @@ impl<'a> Trouble<'a> {
             event.keys += args.keys.len();
         }
         event.took = event.took.max(took);
-        event.is_slow |= !took.is_zero();
-        event.attempts = event.attempts.max((!took.is_zero()).into());
+        event.is_slow = true;
+        event.attempts = event.attempts.max(1);
         let router = first.puller.map.router();
         let routes = first.options.routes(&router);
         if let Some(route) = (routes.shard(first.keys[0]).ok()).and_then(|own| routes.node(own)) {
@@ -152,7 +154,9 @@ fn add_table(
         cluster, counts, ..
     } = args.puller;
     let is_slow = took >= cluster.calls.slow_after || took >= args.within;
-    counts.pulls.count_trouble(is_slow, has_failed);
+    if !args.is_range {
+        counts.pulls.count_trouble(is_slow, has_failed);
+    }
     if event.error.is_none() {
         event.error = error();
         if event.tables == 0 || event.error.is_some() {

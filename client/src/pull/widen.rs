@@ -6,7 +6,7 @@ use mneme_proto::numeric::widen;
 use mneme_proto::schema::{Dtype, StatePart, TableSpec};
 
 use crate::error::ClientError;
-use crate::room::check_room;
+use crate::{RowBuffer, large};
 
 /// How pulled rows of one table become f32.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ impl Widening {
     /// if the rows and their state are f32 already.
     ///
     /// # Errors
-    /// [`mneme_proto::refusal::Refusal::Shape`]; [`ClientError::OutOfMemory`].
+    /// [`mneme_proto::refusal::Refusal::Shape`].
     pub(crate) fn of(
         spec: &Arc<TableSpec>,
         row_bytes: usize,
@@ -42,7 +42,6 @@ impl Widening {
             let wanted = format!("{keys} x {width} numbers");
             return Err(ClientError::shape("the buffer", found, wanted));
         }
-        check_room(keys, row_bytes + 1)?;
         Ok(Some(Self {
             spec: spec.clone(),
             keys,
@@ -52,14 +51,14 @@ impl Widening {
     }
 
     /// A buffer for the pull.
-    pub(crate) fn rows(&self) -> Vec<u8> {
-        vec![0; self.keys * self.row_bytes]
+    pub(crate) fn rows(&self) -> Result<RowBuffer, ClientError> {
+        RowBuffer::new(self.keys * self.row_bytes)
     }
 
     /// Converts the pulled `rows` into `out`.
     pub(crate) fn widen(&self, rows: &[u8], out: &mut [f32]) {
         if self.row_bytes == self.spec.row_bytes() as usize {
-            return self.spec.widen_rows(rows, out);
+            return large::widen(&self.spec, rows, out);
         }
         let parts = self.spec.state_parts();
         let rows = rows.chunks_exact(self.row_bytes);

@@ -9,7 +9,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::driver::Pusher;
-use super::merge::Buffers;
 use crate::cluster::ClusterLinks;
 use crate::limits::SESSIONS_CLOSED_WITHIN;
 use crate::maps::CachedMap;
@@ -24,7 +23,6 @@ pub(crate) struct Pushers {
     peer: OnceLock<Weak<Self>>,
     /// Has a receiver for each task that ends sessions.
     closing: watch::Sender<()>,
-    pub(crate) buffers: Arc<Buffers>,
 }
 
 /// Names the pushes of a client for [`Client::share_push_order`](crate::Client::share_push_order).

@@ -39,9 +39,10 @@ use crate::maps::CachedMap;
 use crate::options::{Out, PartialPull, PullOptions, PushOptions, PushReport, Values};
 use crate::paths::rows::MappedTable;
 use crate::pull::call::{self, Slot};
+use crate::pull::gate::{Refused, admit};
 use crate::pull::plan::FrameOptions;
 use crate::pull::widen::Widening;
-use crate::pull::{Outcome, PullArgs};
+use crate::pull::{Outcome, PullArgs, Puller};
 use crate::push::merge::{Extras, merge};
 use crate::push::{NotPushed, Push, push, resume};
 use crate::room::check_room;
@@ -136,6 +137,12 @@ impl Table {
         &self.shared.puller.mapped
     }
 
+    #[inline]
+    pub(crate) fn puller(&self) -> &Puller {
+        &self.shared.puller
+    }
+
+    #[inline]
     pub(crate) fn cluster(&self) -> &ClusterLinks {
         &self.shared.puller.cluster
     }
@@ -213,8 +220,8 @@ impl Table {
     /// [`Refusal::Shape`] if the buffer has the wrong size. [`Refusal::RowOutOfRange`] if a row id
     /// is out of range. [`Refusal::MissingKeys`] if keys are missing and the options say
     /// [`Missing::Error`]. [`ClientError::Unavailable`] if nodes do not
-    /// answer within the deadline. Other refusals of nodes are passed on. After an error, the
-    /// contents of `out` are unspecified.
+    /// answer within the deadline, and [`ClientError::Overloaded`] if they would not. Other refusals
+    /// of nodes are passed on. After an error, the contents of `out` are unspecified.
     #[blocking(same_body)]
     pub async fn pull(
         &self,
@@ -241,8 +248,17 @@ impl Table {
         statuses: &mut [Status],
         options: &PullOptions,
     ) -> Result<(), ClientError> {
+        self.admit(keys, options)?;
         let args = self.pull_args(keys, out, statuses, options);
         self.run_pull(args).await.map(drop)
+    }
+
+    #[inline(always)]
+    pub(crate) fn admit(&self, keys: &[u64], options: &PullOptions) -> Result<(), Refused> {
+        if self.is_shedding() {
+            admit(std::iter::once((self, keys.into(), options)))?;
+        }
+        Ok(())
     }
 
     async fn run_pull(&self, mut args: PullArgs<'_>) -> Outcome {
@@ -285,6 +301,7 @@ impl Table {
             options: self.frame_options(options),
             within: options.deadline.unwrap_or(self.cluster().config.deadline),
             is_partial: false,
+            is_range: false,
             skips_cache: false,
             has_call: false,
             is_elsewhere: false,
@@ -309,7 +326,7 @@ impl Table {
         let Some(widening) = self.widening(keys.len(), out.len(), options)? else {
             return self.pull(keys, out.as_mut_bytes(), options).await;
         };
-        let mut rows = widening.rows();
+        let mut rows = widening.rows()?;
         let statuses = self.pull(keys, &mut rows, options).await?;
         widening.widen(&rows, out);
         Ok(statuses)
@@ -352,7 +369,7 @@ impl Table {
     }
 
     #[inline]
-    fn frame_options(&self, options: &PullOptions) -> FrameOptions {
+    pub(crate) fn frame_options(&self, options: &PullOptions) -> FrameOptions {
         let needs_primary = options.with_state || options.missing == Missing::Init;
         FrameOptions {
             max_staleness_ms: self.max_staleness_ms.filter(|_| !needs_primary),
@@ -457,8 +474,6 @@ impl Table {
     ) -> BoxFuture<'a, Result<PushReport, ClientError>> {
         Box::pin(async move {
             let deadline = self.cluster().deadline(options.deadline);
-            let buffers = Some(&self.shared.all.pushers.buffers);
-            let extras = Extras { buffers, ..extras };
             let merged = merge(&self.shared.map.router(), mode, keys, values, extras)?;
             if merged.parts.is_empty() {
                 return Ok(PushReport::default());

@@ -127,7 +127,7 @@ impl Table {
         let Some(widening) = self.widening(ids.len(), out.len(), options)? else {
             return self.pull_strings(ids, out.as_mut_bytes(), options).await;
         };
-        let mut rows = widening.rows();
+        let mut rows = widening.rows()?;
         let statuses = self.pull_strings(ids, &mut rows, options).await?;
         widening.widen(&rows, out);
         Ok(statuses)

@@ -1,14 +1,15 @@
 //! Sealed tables: loaded, published, and read in one generation.
 
 use std::assert_matches;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mneme_client::{ClientError, LoadAt, LoadRows, Table};
+use mneme_client::{ClientError, LoadAt, LoadRows, Table, blocking};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 
-use crate::calls::{add, rows};
+use crate::calls::{SENT_WITHIN_MS, add, pull_within, rows};
 use crate::cluster::{Cluster, lock};
 use crate::node::Seen;
 
@@ -123,4 +124,32 @@ async fn a_seal_is_renewed_while_another_node_is_slow() {
         Ok(())
     };
     tokio::try_join!(table.seal(Some(Duration::from_secs(15))), renewed).expect("sealed");
+}
+
+/// A large blocking pull may be cut into ranges of its keys for several threads.
+#[test]
+fn a_large_pull_names_the_positions_that_a_silent_node_has_not_served() {
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let cluster = runtime.block_on(async {
+        let cluster = Cluster::start(2).await;
+        cluster.table(TableKind::Dense { rows: ROWS }, DIM as u32, 2);
+        load_all(&cluster.open(cluster.config()).await, 0.5).await;
+        cluster
+    });
+    let client = blocking::Client::connect(cluster.config()).expect("connected");
+    let table = client.table("t").expect("there");
+    let keys = Vec::from_iter((0..3000).map(|at| at * 7 % ROWS));
+    let mut out = vec![0.0; keys.len() * DIM];
+    cluster.nodes[1].hold(true);
+    let error = table.pull_f32(&keys, &mut out, &pull_within(SENT_WITHIN_MS));
+    let Err(ClientError::Unavailable(all)) = error else {
+        panic!("{error:?}")
+    };
+    assert!(all.faults.iter().all(|own| own.positions.is_sorted()));
+    let unserved = BTreeSet::from_iter(all.faults.iter().flat_map(|own| &own.positions));
+    assert!(unserved.len() >= 1000, "{}", unserved.len());
+    for ((key, own), at) in keys.iter().zip(out.chunks(DIM)).zip(0..) {
+        assert!(unserved.contains(&at) || own == row(*key, 0.5), "{at}");
+    }
+    assert_eq!(client.stats().tables["t"].pulls.failures, 1);
 }

@@ -7,6 +7,7 @@
 //! * `sort`: a sort that is compiled once.
 //! * [`yielding`]: long work that lets other threads have its core.
 //! * `blocking` (cargo feature `blocking`): threads, and work that may block one.
+//! * `pieces` (the same feature): the threads that share a large call.
 //! * `limit!`, `reached`: limits that a simulation lowers, and code paths that it counts.
 //!
 //! `net`, `meta`, `server` and `client` get all of this here, and `clippy.toml` forbids them the
@@ -31,6 +32,8 @@ macro_rules! if_simulated {
 pub mod blocking;
 pub mod clock;
 pub mod disk;
+#[cfg(feature = "blocking")]
+pub mod pieces;
 pub mod progress;
 pub mod random;
 #[cfg(mneme_simulation)]

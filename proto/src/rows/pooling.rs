@@ -31,7 +31,8 @@ pub struct Piece<'a> {
     pub rows: &'a [&'a [u8]],
     /// The position of the first row in the list.
     pub first: usize,
-    /// The position at which each bag begins, and then the end of the last. They ascend from 0.
+    /// The position at which each bag begins, and then the end of the last. They ascend, and the
+    /// first is not beyond `first`.
     pub bounds: &'a [usize],
     /// A weight for each row of the list.
     pub weights: Option<&'a [f32]>,

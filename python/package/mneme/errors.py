@@ -6,6 +6,7 @@ Arguments that are wrong whatever the table is raise plain `TypeError` and `Over
 
 from __future__ import annotations
 
+import functools
 import typing
 from collections.abc import Sequence
 from typing import Any
@@ -154,7 +155,16 @@ class UnavailableError(MnemeError, ConnectionError):
 
 
 class DeadlineError(UnavailableError, TimeoutError):
-    """The deadline passed."""
+    """The deadline passed, or a pull was not sent because it would have at an overloaded node."""
+
+    #: The tables of a call that an overload has refused as a whole.
+    _refused: Sequence[Any] = ()
+
+    @functools.cached_property
+    def others(self) -> Sequence[MnemeError]:  # type: ignore[override]
+        """As in `MnemeError`."""
+        names = (getattr(table, "name", table) for table in self._refused[1:])
+        return [DeadlineError(*self.args)._with(table=name) for name in names]
 
 
 class PushError(MnemeError):

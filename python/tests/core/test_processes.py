@@ -110,6 +110,7 @@ WAITS = """
     "call",
     [
         "table.pull([1])",
+        "table.pull(range(600_000))",
         "table.push([1], [[0.0]])",
         "table.pull_async([1]).result()",
         "client.status()",

@@ -37,6 +37,33 @@ def test_bags_in_place_equal_those_over_the_network(cluster, create, kind, form)
         assert all(map(torch.equal, outputs(table), outputs(far.table(name))))
 
 
+@pytest.mark.parametrize("path", ["local", "tcp"])
+def test_large_batches_that_threads_share_equal_torch(cluster, create, path):
+    torch.manual_seed(1)
+    # Sums of small whole numbers are exact in any order.
+    rows = torch.randint(-9, 9, (3000, 256)).float().requires_grad_()
+    tables = [create(kind="dense", rows=3000, dim=256) for _ in range(2)]
+    ids = torch.randint(3000, (2, 2500, 2))
+    with mneme.connect(cluster.config, path=path) as client:
+        tables = [client.table(own.name) for own in tables]
+        for table in tables:
+            table.push(range(3000), rows.detach(), mode="assign")
+            table.pull([0])
+        assert torch.equal(mneme.torch.Embedding(tables[0])(ids), rows[ids])
+        means = mneme.torch.EmbeddingBag(tables[0], mode="mean")
+        assert torch.equal(means(ids[0]), rows[ids[0]].mean(1))
+        bags = mneme.torch.EmbeddingBagCollection(dict(zip("ab", tables)), joined=True)
+        sparse = mneme.torch.Optimizer(bags, lr=1.0)
+        pooled, plain = bags(dict(zip("ab", ids))), torch.cat([*rows[ids].sum(2)], 1)
+        assert torch.equal(pooled, plain)
+        gradient = torch.randint_like(pooled, -9, 9)
+        pooled.backward(gradient)
+        sparse.step()
+        plain.backward(gradient)
+        changes = sum(rows - torch.from_numpy(own.pull(range(3000))) for own in tables)
+        assert torch.equal(changes, rows.grad)
+
+
 @pytest.mark.parametrize("kind", [{"kind": "dense", "rows": 3000}, {}, {"admit_after": 2}])
 def test_training_in_place_equals_that_over_the_network(cluster, create, kind):
     def train(path):

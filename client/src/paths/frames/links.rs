@@ -21,11 +21,12 @@ use super::socket::LocalNode;
 use super::tcp::TcpNode;
 use crate::clock::now_ns;
 use crate::error::ClientError;
-use crate::lateness::{Overload, Strikes};
+use crate::lateness::Strikes;
 use crate::limits::{
     COALESCED_FRAME, TCP_HEDGED_AFTER, TCP_HEDGED_TIMES_USUAL, TCP_LATE_ANSWER_TRUSTED,
 };
 use crate::options::{PathChoice, Transport};
+use crate::overload::Load;
 use crate::paths::adapter::Adapter;
 use crate::paths::choice::Chooser;
 use crate::router::NodeRoute;
@@ -53,7 +54,7 @@ pub(crate) struct NodeLink {
     pub(super) lacks_path: [AtomicBool; PathChoice::Tcp as usize + 1],
     pub(crate) probes: Probes,
     pub(crate) strikes: Mutex<Strikes>,
-    pub(crate) overload: Overload,
+    pub(crate) load: Arc<Load>,
     pub(crate) quic: Arc<QuicNode>,
     /// The state of the `local` path: the node's Unix socket and its mapped memory.
     pub(crate) local: Arc<LocalNode>,
@@ -227,7 +228,7 @@ impl NodeLinks {
             lacks_path: Default::default(),
             probes: Probes::default(),
             strikes: Mutex::default(),
-            overload: Overload::default(),
+            load: Arc::default(),
             quic,
             local: Arc::default(),
             rdma: RdmaNode::new(route, earlier.as_ref().map(|link| &link.rdma)),

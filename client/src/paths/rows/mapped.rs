@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use mneme_host::pieces::{is_large, share, step};
 use mneme_memory::attached::{Attached, BatchKeys, UNSETTLED, gather, gather_one, lend};
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::frame::{Missing, Status};
@@ -10,7 +11,7 @@ use mneme_proto::ids::RegionId;
 use mneme_proto::map::TableState;
 
 use super::session::ReadSession;
-use crate::limits::READ_KEYS;
+use crate::limits::{KEY_READ_BYTES, READ_KEYS};
 use crate::options::Out;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::lease::Rows;
@@ -60,7 +61,38 @@ impl MappedShards {
             out.statuses[0] = status_of(byte, out.rows, router, missing);
             return true;
         }
+        if is_large(out.rows.len() + keys.len() * KEY_READ_BYTES) {
+            return self.read_side_by_side(keys, missing, out, rest);
+        }
         self.read_batches(keys, missing, out, rest)
+    }
+
+    #[inline(never)]
+    fn read_side_by_side(
+        &self,
+        keys: &[u64],
+        missing: Missing,
+        out: &mut Out<'_>,
+        rest: &mut Vec<u32>,
+    ) -> bool {
+        let (bytes, row_bytes) = (out.rows.len() + keys.len() * KEY_READ_BYTES, out.row_bytes);
+        let step = step(bytes, keys.len());
+        let mut rests = vec![None; keys.len().div_ceil(step)];
+        let outs = (out.rows.chunks_mut(step * row_bytes)).zip(out.statuses.chunks_mut(step));
+        let pieces = keys.chunks(step).zip(outs).zip(&mut rests);
+        share(bytes, pieces, |((keys, (rows, statuses)), rest)| {
+            let mut out = Out {
+                rows,
+                statuses,
+                row_bytes,
+            };
+            let mut own = Vec::new();
+            *rest = (self.read_batches(keys, missing, &mut out, &mut own)).then_some(own);
+        });
+        for (own, first) in rests.iter().zip((0..).step_by(step)) {
+            rest.extend(own.iter().flatten().map(|at| first + at));
+        }
+        rests.iter().all(Option::is_some)
     }
 
     fn read_batches(

@@ -41,6 +41,7 @@ impl PullArgs<'_> {
             && (1..=2 * mneme_host::limit!(TCP_FRAME_ROWS_BYTES)).contains(&bytes)
             && self.out.statuses.len() == keys.len()
             && self.read.is_none()
+            && !self.is_range
             && !(self.may_read_in_place() && may_map())
             && !(self.may_use_cache() && puller.row_cache.is_for(router))
             && !(router.offers_rdma && puller.remote_shards(router, self.options).is_some())
@@ -54,8 +55,7 @@ impl Call<'_, '_> {
             return;
         };
         cluster.budget.earn_for(self.tables.len());
-        self.is_overloaded = cluster.overloads.are_any(now_ns);
-        let may_refuse = self.is_overloaded && cluster.overloads.may_refuse(now_ns());
+        self.is_watched = cluster.overloads.is_any_watched(now_ns);
         let size = |own: &Slot<'_>| size_of_val(own.args.keys) + own.args.out.rows.len();
         self.bytes = self.tables.iter().map(size).sum();
         let mut clock_ns = None;
@@ -82,14 +82,9 @@ impl Call<'_, '_> {
                 self.latencies.get_or_insert(&args.puller.latencies);
             }
             let is_plain = routes.is_plain && args.is_plain(router);
-            if is_plain && may_refuse && self.is_too_slow(table) {
-                self.end_late(table);
-            } else if !is_plain || self.queue_first(table).is_none() {
+            if !is_plain || self.queue_first(table).is_none() {
                 self.start_machine(table);
             }
-        }
-        if self.unfinished < self.tables.len() {
-            self.count_late(Duration::ZERO);
         }
         self.review_by(self.begun + self.within);
     }
@@ -201,7 +196,7 @@ impl Call<'_, '_> {
         }
     }
 
-    /// Counts the tables that have become late after `took`, or were refused if that is zero.
+    /// Counts the tables that have become late after `took`.
     #[cold]
     pub(super) fn count_late(&mut self, took: Duration) {
         let is_late = |slot: &&Slot<'_>| matches!(slot.state, State::Plain(Progress::Late));
@@ -234,18 +229,17 @@ impl Call<'_, '_> {
     #[inline(always)]
     fn count(&mut self, [from, to]: [Progress; 2], took: Duration) {
         let has_failed = from == Progress::Late;
-        let is_slow = has_failed && !took.is_zero();
         let cluster = &*self.tables[0].args.puller.cluster;
         let is_due = |slot: &&Slot<'_>| matches!(slot.state, State::Plain(own) if own == from);
         let due = self.tables.iter().filter(is_due);
         let due = due.map(|own| (&own.args.puller.counts, own.args.keys.len()));
         let is_own = |slot: &Slot<'_>| std::ptr::eq(&*slot.args.puller.cluster, cluster);
         if self.tables.len() > 1 && self.tables.iter().all(is_own) {
-            cluster.joint_counts.count(due, took, [is_slow, has_failed]);
+            cluster.joint_counts.count(due, took, [has_failed; 2]);
         } else {
             for (counts, keys) in due {
                 counts.pulls.count(keys, took);
-                counts.pulls.count_trouble(is_slow, has_failed);
+                counts.pulls.count_trouble(has_failed, has_failed);
             }
         }
         for slot in &mut *self.tables {

@@ -4,17 +4,17 @@
 //! * [`machines`]: gives a table its own state machine if it is refused, late or large.
 //! * [`requests`]: sends the requests of each node, and hands their answers back.
 //! * [`review`]: looks at requests that are unanswered after some time.
-//! * [`shedding`]: refuses pulls whose nodes are too slow for their deadline.
+//! * [`load`]: records how long its nodes take, while they miss deadlines.
 //! * [`event_loop`]: lets a program's event loop wait for a call's sockets.
 //!
 //! A healthy call allocates nothing: its [`Work`] is that of an earlier call of the thread.
 
 pub(crate) mod event_loop;
 mod first;
+mod load;
 mod machines;
 mod requests;
 mod review;
-mod shedding;
 
 use std::future::poll_fn;
 use std::os::fd::BorrowedFd;
@@ -63,9 +63,7 @@ pub(crate) struct Call<'c, 'a> {
     /// The latencies of the first table that has other copies. They time the whole first attempt.
     latencies: Option<&'a Latencies>,
     /// Whether the client's calls were missing their deadlines when this one began.
-    is_overloaded: bool,
-    /// Whether the call is sent to overloaded nodes as a probe; `None` until that is decided.
-    is_probe: Option<bool>,
+    is_watched: bool,
     /// Whether it has dropped a request that was unanswered.
     has_abandoned: bool,
     trouble: Option<Box<Trouble<'a>>>,
@@ -84,7 +82,7 @@ pub(crate) enum DrivenBy {
 /// One table of a call.
 pub(crate) struct Slot<'a> {
     /// A table's machine takes the buffers from here.
-    args: PullArgs<'a>,
+    pub(crate) args: PullArgs<'a>,
     state: State<'a>,
     /// The table's index in the caller's list.
     pub(crate) index: usize,
@@ -103,7 +101,7 @@ enum Progress {
     /// It is in its first attempt.
     Asked,
     Served,
-    /// It has no rows by its deadline, or was refused because it would have none.
+    /// It has no rows by its deadline.
     Late,
     /// `Served` and `Late`, after they were added to the statistics.
     Counted,
@@ -160,6 +158,11 @@ impl<'a> Slot<'a> {
     pub(crate) const fn new(args: PullArgs<'a>, index: usize) -> Self {
         let state = State::Plain(Progress::Asked);
         Self { args, state, index }
+    }
+
+    /// Ends a table that has had no call of its own.
+    pub(crate) fn end(&mut self, outcome: Outcome) {
+        self.state = State::Ended(outcome.into());
     }
 
     #[inline]
@@ -219,8 +222,7 @@ impl<'c, 'a> Call<'c, 'a> {
             review_at: None,
             within: Duration::MAX,
             latencies: None,
-            is_overloaded: false,
-            is_probe: None,
+            is_watched: false,
             has_abandoned: false,
             trouble: None,
         };
@@ -337,12 +339,6 @@ impl<'c, 'a> Call<'c, 'a> {
         }
     }
 
-    /// Whether it has ended without a request, because its nodes are overloaded.
-    #[inline]
-    pub(crate) fn was_refused(&self) -> bool {
-        self.is_probe == Some(false) && self.work.nodes.iter().all(|own| own.heard.is_none())
-    }
-
     /// The coalescer of one of the call's nodes.
     pub(crate) fn coalescer(&self) -> Option<&Coalescer<Requests>> {
         let target = &self.work.nodes.first()?.target;
@@ -361,6 +357,9 @@ impl<'c, 'a> Call<'c, 'a> {
             let waits = self.work.nodes.iter();
             let waits = waits.map(|node| (&node.target.to, node.waited(now)));
             trouble.log(waits.max_by_key(|(_, waited)| *waited));
+        }
+        if self.is_watched {
+            self.leave();
         }
         let work = &mut *self.work;
         if !work.sent.is_empty() || !work.shared.is_empty() {

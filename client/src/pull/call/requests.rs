@@ -16,6 +16,7 @@ use crate::limits::{
     BATCH_BYTES, COALESCE_KEYS_MAX, COALESCE_US_DEFAULT, COALESCED_FRAME_BYTES,
     COALESCED_IN_FLIGHT, CROWDED_WAIT, FRAMES_IN_FLIGHT, PULL_REVIEWED_EVERY,
 };
+use crate::overload;
 use crate::paths::frames::coalescer::{Admission, Entry, InFlight, Share};
 use crate::paths::frames::flight::{Flight, SharedFlight, Target};
 use crate::paths::frames::message::Exchanged;
@@ -39,8 +40,8 @@ pub(super) struct Node {
     pub(super) awaited: Option<[Instant; 2]>,
     /// The time of its earlier waits.
     waited: Duration,
-    /// The time that it needs for this call if it is overloaded, once that has been looked up.
-    pub(super) needs: Option<Duration>,
+    /// `Some` while the call counts in the node's load.
+    pub(super) entry: Option<overload::Entry>,
 }
 
 /// Frames for one node that travel together.
@@ -178,7 +179,7 @@ fn find_node(nodes: &mut Vec<Node>, at: usize, args: &PullArgs<'_>, to: &Arc<Nod
             heard: None,
             awaited: None,
             waited: Duration::ZERO,
-            needs: None,
+            entry: None,
         });
         nodes.len() - 1
     })
@@ -275,7 +276,7 @@ impl Call<'_, '_> {
             pause = pause.min(late);
         }
         self.review_by(now + pause);
-        let is_probe = self.is_overloaded && self.is_probe(request);
+        let is_probe = self.is_watched && self.enter(request);
         let has_other_nodes = self.work.nodes.len() > 1;
         let node = &mut self.work.nodes[request.node];
         let Target { to, path } = &node.target;
@@ -418,7 +419,7 @@ impl Call<'_, '_> {
             }
             is_answered = matches!(reply, Reply::Frame(Exchanged::Answered(_)));
         }
-        if is_answered && shows_load && (is_late || self.is_overloaded) {
+        if is_answered && shows_load && (is_late || self.is_watched) {
             self.note_answer(request.node, now, is_late);
         }
         if is_answered && (request.items.has_copies || request.items.has_machines) {

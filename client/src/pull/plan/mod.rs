@@ -37,6 +37,12 @@ impl FrameOptions {
         any_copy.unwrap_or(router)
     }
 
+    /// Whether the path allows a read in place. Optimizer state is private to the node.
+    #[inline]
+    pub(crate) const fn may_be_in_place(self) -> bool {
+        matches!(self.path, PathChoice::Auto | PathChoice::Local) && !self.with_state
+    }
+
     /// Bytes of a row as answered: a sealed table has no optimizer state.
     pub(crate) fn row_bytes(self, router: &Router) -> usize {
         let state = if self.with_state && router.state != TableState::Sealed {

@@ -3,14 +3,14 @@
 //!
 //! This module is pure: the result depends only on the push's bytes (I-10).
 
-mod buffers;
 mod sums;
 
 use std::borrow::Cow;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use mneme_host::pieces::{share, step};
 use mneme_proto::frame::{Assigned, PushMode};
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::map::TableState;
@@ -21,12 +21,12 @@ use mneme_proto::snapshot::RowShape;
 use mneme_proto::string_ids::{self, listed_bytes};
 use zerocopy::IntoBytes;
 
+use crate::buffers::RowBuffer;
 use crate::error::ClientError;
 use crate::limits::{CALL_KEYS_MAX, MERGE_BUCKETS_MAX, PART_BYTES_MAX, WORK_BYTES_PER_KEY};
 use crate::options::Values;
 use crate::room::check_room;
 use crate::router::Router;
-pub(crate) use buffers::Buffers;
 
 /// A push ready to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -106,8 +106,6 @@ pub(crate) struct Extras<'a> {
     pub(crate) by_key: Option<u32>,
     /// For a gradient of sums: their terms.
     pub(crate) terms: Option<&'a [u32]>,
-    /// Where the buffer for the merged values comes from.
-    pub(crate) buffers: Option<&'a Arc<Buffers>>,
 }
 
 /// Checks and prepares a push.
@@ -145,11 +143,9 @@ pub(crate) fn merge(
     let mut order = order(router, keys)?;
     let repeats = take_repeats(&mut order);
     check_room(order.len(), key_bytes)?;
-    let values = Buffers::filled(extras.buffers, order.len() * value_bytes, |to| {
-        gather(to, &order, &repeats, (&bytes, value_bytes), sums)
-    });
+    let mut values = RowBuffer::new(order.len() * value_bytes)?;
     // A sum is finite only if all its terms are, so one test covers both.
-    if sums && !all_finite(Dtype::F32, &values) {
+    if !gather(&mut values, &order, &repeats, (&bytes, value_bytes), sums) {
         check_finite(mode, keys, &bytes, value_bytes)?;
         let mut sums = values.chunks_exact(value_bytes);
         let at = sums.position(|sum| !all_finite(Dtype::F32, sum));
@@ -167,7 +163,7 @@ pub(crate) fn merge(
     let keys = Vec::from_iter(order.iter().map(|own| own.key.to_le_bytes()));
     Ok(Merged {
         keys: keys.into_flattened().into(),
-        values,
+        values: Bytes::from_owner(values),
         value_bytes,
         // If each part has one key, its count of deleted rows already answers for that key.
         by_key: by_key.is_some() && parts.iter().any(|part| part.keys.len() > 1),
@@ -265,29 +261,41 @@ fn take_repeats(order: &mut Vec<KeyInOrder>) -> Vec<Repeat> {
     repeats
 }
 
-/// Appends each key's row of `width` bytes to `values`. With `sums`, the rows of its repeats are
-/// added to it. Otherwise the last one wins.
+/// Writes each key's row of `width` bytes to `values`. With `sums`, the rows of its repeats are
+/// added to it. Otherwise the last one wins. Returns false if a sum is not finite.
 #[inline(never)]
 fn gather(
-    mut values: Vec<u8>,
+    values: &mut [u8],
     order: &[KeyInOrder],
     repeats: &[Repeat],
     (rows, width): (&[u8], usize),
     sums: bool,
-) -> Vec<u8> {
+) -> bool {
     let row = |index: u32| &rows[index as usize * width..][..width];
-    for own in order {
-        values.extend_from_slice(row(own.index));
-    }
-    for repeat in repeats {
-        let value = &mut values[repeat.of as usize * width..][..width];
-        if sums {
-            add(value, row(repeat.index));
-        } else {
-            value.copy_from_slice(row(repeat.index));
+    let (step, is_finite) = (step(rows.len(), order.len()), AtomicBool::new(true));
+    let pieces = values.chunks_mut(step * width.max(1)).enumerate();
+    share(rows.len(), pieces, |(number, values)| {
+        let first = number * step;
+        for (value, own) in values.chunks_exact_mut(width).zip(&order[first..]) {
+            value.copy_from_slice(row(own.index));
         }
-    }
-    values
+        let later = &repeats[repeats.partition_point(|own| (own.of as usize) < first)..];
+        for repeat in later
+            .iter()
+            .take_while(|own| (own.of as usize) < first + step)
+        {
+            let value = &mut values[(repeat.of as usize - first) * width..][..width];
+            if sums {
+                add(value, row(repeat.index));
+            } else {
+                value.copy_from_slice(row(repeat.index));
+            }
+        }
+        if sums && !all_finite(Dtype::F32, values) {
+            is_finite.store(false, Ordering::Relaxed);
+        }
+    });
+    is_finite.into_inner()
 }
 
 /// Refuses the repeat of a key with another string id.

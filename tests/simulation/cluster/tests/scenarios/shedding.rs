@@ -1,7 +1,7 @@
 //! Pulls that fail at once because their node answers too slowly, and calls that never do.
 
 use futures::future::join_all;
-use mneme_client::{Client, ClientSettings, Missing, PathChoice};
+use mneme_client::{Client, ClientSettings, Missing, PathChoice, TablePull};
 use tokio::time::Instant;
 
 use super::*;
@@ -115,6 +115,31 @@ fn only_whole_pulls_without_a_fast_copy_are_shed() {
         let is_right = |[_, whole, other]: &[usize; 3]| *whole > STEPS / 2 && *other == 0;
         assert!(all.iter().all(is_right), "{all:?}");
         assert_eq!(shed_pulls(&unshed).await, [0; 3]);
+    });
+}
+
+#[test]
+fn a_call_is_refused_as_a_whole_and_only_if_it_needs_the_slow_node() {
+    play(1, 2, async |scene| {
+        create(scene, "t", 1, 1).await;
+        create(scene, "s", 1, 1).await;
+        let (client, table) = reader(scene, |own| own.config.path = PathChoice::Quic).await;
+        let near = client.table("s").await.unwrap();
+        let slow = table.where_key(0).await.unwrap().node;
+        assert_ne!(near.where_key(0).await.unwrap().node, slow);
+        scene.strike(&slow, Fault::Distance).await;
+        let both = async || {
+            let (mut first, mut second, options) = ([0; 4], [0; 4], pull_within(SHORT));
+            let first = TablePull::new(&near, &[0], &mut first).options(options);
+            let second = TablePull::new(&table, &[0], &mut second).options(options);
+            let mut all = client.pull_many(vec![first, second]).await;
+            let is_refused = |own: &_| matches!(own, Err(ClientError::Overloaded { .. }));
+            assert_eq!(is_refused(&all[0]), is_refused(&all[1]));
+            all.remove(0).map(drop)
+        };
+        assert!(shed(&table, both).await[2] > STEPS / 2);
+        let [_, refused, others] = shed(&table, async || pull_in(&near, SHORT).await).await;
+        assert!(refused > STEPS / 2 && others == 0, "{refused}, {others}");
     });
 }
 

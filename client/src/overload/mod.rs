@@ -1,0 +1,269 @@
+//! Decides whether an overloaded node has room for a call. It reads no clock: times are nanoseconds
+//! since boot. Concurrent updates may be lost, which only changes when a call is refused.
+//!
+//! A node is *watched* after a late call: its calls are then counted and timed. If many are late
+//! although it answers, it *sheds* for a period. A call then needs the time that
+//! is expected with the calls in flight, times a margin that follows the share of late calls.
+//! Refusals never prolong a period, so each overload has to show itself again.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+
+use crate::lateness::{SIZES, size_class};
+use crate::limits::{
+    ANSWERS_PER_MISS, HOPELESS_WEIGHT, LONE_CALL_STEPS, MARGIN_ANSWERS, MARGIN_MAX, MARGIN_MISSES,
+    OVERLOAD_OWED, OVERLOAD_PROBED_AFTER, OVERLOAD_WATCHED, PULL_REVIEWED_EVERY, SHED_PERIOD_MAX,
+};
+use crate::router::NodeRoute;
+
+/// The margin of 1, in fixed point.
+const ONE: u64 = 1 << 20;
+
+fn ns(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// What the time of a call depends on, and what it may take.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Demand {
+    pub(crate) bytes: u64,
+    pub(crate) within: Duration,
+}
+
+/// What a call has found at a node when it was sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Entry {
+    /// The calls in flight before it.
+    pub(crate) ahead: u64,
+    /// Whether its deadline was shorter than its expected time, and than that time with the margin.
+    is_hopeless: bool,
+    is_tight: bool,
+}
+
+impl Entry {
+    const fn is_probe(self) -> bool {
+        self.ahead == 0 && self.is_tight
+    }
+
+    const fn weight(self) -> u64 {
+        if self.is_hopeless { HOPELESS_WEIGHT } else { 1 }
+    }
+}
+
+/// A call that has ended.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Ended {
+    pub(crate) bytes: u64,
+    /// `None` if the node was not watched when it was sent.
+    pub(crate) entry: Option<Entry>,
+    pub(crate) took: Duration,
+}
+
+/// The load of one node, as this client's calls show it.
+#[derive(Debug, Default)]
+pub(crate) struct Load {
+    watched_until_ns: AtomicU64,
+    /// The end of its latest period of shedding, and that period's length.
+    sheds_until_ns: AtomicU64,
+    period_ns: AtomicU64,
+    /// When it was last known to answer, and when a call to it last ended.
+    heard_ns: AtomicU64,
+    used_ns: AtomicU64,
+    /// A debt, in timely answers, that late calls raise.
+    owed: AtomicU64,
+    margin: AtomicU64,
+    in_flight: AtomicU64,
+    /// For each size of call, the moving mean of its time for each call in flight.
+    steps_ns: [AtomicU64; SIZES],
+}
+
+impl Load {
+    /// Counts a call as in flight until [`Load::leave`].
+    pub(crate) fn enter(&self, demand: Demand) -> Entry {
+        let ahead = self.in_flight.fetch_add(1, Relaxed);
+        let [is_hopeless, is_tight] =
+            (self.needs_ns(demand.bytes, ahead)).map(|own| own > ns(demand.within));
+        Entry {
+            ahead,
+            is_hopeless,
+            is_tight,
+        }
+    }
+
+    pub(crate) fn leave(&self) {
+        self.in_flight.fetch_sub(1, Relaxed);
+    }
+
+    #[inline]
+    fn sheds(&self, now_ns: u64) -> bool {
+        now_ns < self.sheds_until_ns.load(Relaxed)
+    }
+
+    /// The time that a call is expected to take, and that time with the margin.
+    #[inline]
+    fn needs_ns(&self, bytes: u64, ahead: u64) -> [u64; 2] {
+        let usual = self.steps_ns[size_class(bytes)].load(Relaxed) * (ahead + LONE_CALL_STEPS);
+        let needed = u128::from(usual) * u128::from(self.margin.load(Relaxed)) / u128::from(ONE);
+        [usual, needed as u64]
+    }
+
+    /// Whether a call is not to be sent. A silent node is never full, because its calls must find
+    /// another copy or name the fault. An idle one gets a call now and then, which is a probe.
+    #[inline]
+    pub(crate) fn is_full(&self, now_ns: u64, demand: Demand) -> bool {
+        let ahead = self.in_flight.load(Relaxed);
+        let [usual, needed] = self.needs_ns(demand.bytes, ahead);
+        needed > ns(demand.within)
+            && self.sheds(now_ns)
+            && now_ns <= self.heard_ns.load(Relaxed) + usual + ns(PULL_REVIEWED_EVERY)
+            && (ahead > 0 || now_ns <= self.used_ns.load(Relaxed) + ns(OVERLOAD_PROBED_AFTER))
+    }
+
+    /// Records a call that was answered in time.
+    pub(crate) fn answered(&self, now_ns: u64, call: Ended) {
+        if now_ns >= self.watched_until_ns.load(Relaxed) {
+            return;
+        }
+        self.heard_ns.store(now_ns, Relaxed);
+        self.used_ns.store(now_ns, Relaxed);
+        let Some(entry) = call.entry else { return };
+        let step = &self.steps_ns[size_class(call.bytes)];
+        let own = ns(call.took) / (entry.ahead + LONE_CALL_STEPS);
+        let margin = self.margin.load(Relaxed);
+        if !self.sheds(now_ns) {
+            let owed = self.owed.load(Relaxed).saturating_sub(entry.weight());
+            self.owed.store(owed, Relaxed);
+        } else if entry.is_probe() {
+            // It has met its deadline, so the node was left idle without need.
+            self.margin.store(ONE.max(margin / 2), Relaxed);
+            step.fetch_min(own, Relaxed);
+        } else {
+            let lower = margin - margin / MARGIN_ANSWERS;
+            self.margin.store(ONE.max(lower), Relaxed);
+        }
+        add_to_mean(step, own);
+    }
+
+    /// Records a late call. `is_answering` says whether the node has answered anything while the
+    /// call waited. Returns whether a period of shedding begins.
+    fn missed(&self, now_ns: u64, call: Ended, is_answering: bool) -> bool {
+        let least_ns = ns(OVERLOAD_WATCHED + 2 * call.took);
+        if self.watched_until_ns.fetch_max(now_ns + least_ns, Relaxed) <= now_ns {
+            let known = self.steps_ns.iter().chain([&self.owed]);
+            known.for_each(|own| own.store(0, Relaxed));
+        }
+        self.used_ns.store(now_ns, Relaxed);
+        if is_answering {
+            self.heard_ns.store(now_ns, Relaxed);
+        } else if now_ns > self.heard_ns.load(Relaxed) + ns(PULL_REVIEWED_EVERY) {
+            return false;
+        }
+        let ended_ns = self.sheds_until_ns.load(Relaxed);
+        if let Some(entry) = call.entry {
+            if now_ns < ended_ns && !entry.is_probe() {
+                let margin = self.margin.load(Relaxed);
+                let higher = margin + margin / MARGIN_MISSES;
+                self.margin.store(higher.min(MARGIN_MAX * ONE), Relaxed);
+            }
+            // The call was cut short, so it can only raise the mean.
+            let step = &self.steps_ns[size_class(call.bytes)];
+            let own = ns(call.took) / (entry.ahead + LONE_CALL_STEPS);
+            if own > step.load(Relaxed) {
+                add_to_mean(step, own);
+            }
+        }
+        let debt = ANSWERS_PER_MISS * call.entry.map_or(1, Entry::weight);
+        now_ns >= ended_ns
+            && self.owed.fetch_add(debt, Relaxed) > OVERLOAD_OWED
+            && self.begin_period(now_ns, ended_ns, least_ns)
+    }
+
+    /// An overload that returns soon keeps its margin, and gets a longer period.
+    fn begin_period(&self, now_ns: u64, ended_ns: u64, least_ns: u64) -> bool {
+        let most_ns = ns(SHED_PERIOD_MAX);
+        let has_returned = ended_ns > 0 && now_ns < ended_ns + most_ns;
+        let longer_ns = 4 * self.period_ns.load(Relaxed) * u64::from(has_returned);
+        let period_ns = longer_ns.min(most_ns).max(least_ns);
+        let until_ns = now_ns + period_ns;
+        let begun = (self.sheds_until_ns).compare_exchange(ended_ns, until_ns, Relaxed, Relaxed);
+        if begun.is_ok() {
+            self.period_ns.store(period_ns, Relaxed);
+            self.watched_until_ns.fetch_max(until_ns + most_ns, Relaxed);
+            self.owed.store(0, Relaxed);
+            if !has_returned {
+                self.margin.store(ONE, Relaxed);
+            }
+        }
+        begun.is_ok()
+    }
+}
+
+fn add_to_mean(mean: &AtomicU64, value: u64) {
+    match mean.load(Relaxed) {
+        0 => mean.store(value, Relaxed),
+        before => mean.store((15 * before + value) / 16, Relaxed),
+    }
+}
+
+/// The nodes of a client that are watched or shed.
+#[derive(Debug, Default)]
+pub(crate) struct Overloads {
+    /// Until when any node is watched, and until when any sheds. They are 0 without such a node,
+    /// so that calls need not read the clock.
+    watched_until_ns: AtomicU64,
+    sheds_until_ns: AtomicU64,
+    pub(crate) shedding: ArcSwap<Vec<(Arc<NodeRoute>, Arc<Load>)>>,
+}
+
+impl Overloads {
+    /// [`Load::missed`] for one of the client's nodes.
+    pub(crate) fn missed(
+        &self,
+        (node, load): (&Arc<NodeRoute>, &Arc<Load>),
+        now_ns: u64,
+        call: Ended,
+        is_answering: bool,
+    ) {
+        if load.missed(now_ns, call, is_answering) {
+            self.shedding.rcu(|before| {
+                let is_other = |own: &Arc<Load>| own.sheds(now_ns) && !Arc::ptr_eq(own, load);
+                let others = before.iter().filter(|(_, own)| is_other(own)).cloned();
+                Vec::from_iter(others.chain([(Arc::clone(node), Arc::clone(load))]))
+            });
+            (self.sheds_until_ns).fetch_max(load.sheds_until_ns.load(Relaxed), Relaxed);
+        }
+        (self.watched_until_ns).fetch_max(load.watched_until_ns.load(Relaxed), Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn is_any_watched(&self, now_ns: impl FnOnce() -> u64) -> bool {
+        lasts(&self.watched_until_ns, now_ns).is_some()
+    }
+
+    /// Whether [`Overloads::sheds_at`] has to be asked.
+    #[inline]
+    pub(crate) fn may_shed(&self) -> bool {
+        self.sheds_until_ns.load(Relaxed) > 0
+    }
+
+    /// The time, if any node sheds.
+    #[inline]
+    pub(crate) fn sheds_at(&self, now_ns: impl FnOnce() -> u64) -> Option<u64> {
+        lasts(&self.sheds_until_ns, now_ns)
+    }
+}
+
+/// The time, if it is before `until`. Otherwise that becomes 0.
+#[inline]
+fn lasts(until: &AtomicU64, now_ns: impl FnOnce() -> u64) -> Option<u64> {
+    let until_ns = until.load(Relaxed);
+    let has_moved = || (until.compare_exchange(until_ns, 0, Relaxed, Relaxed)).is_err();
+    ((until_ns > 0).then(now_ns)).filter(|now_ns| *now_ns < until_ns || has_moved())
+}
+
+#[cfg(test)]
+mod tests;

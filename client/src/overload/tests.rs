@@ -1,0 +1,253 @@
+//! Callers and a node on a virtual clock.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use mneme_proto::mix64::mix64;
+
+use super::*;
+
+const US: u64 = 1000;
+const MS: u64 = 1000 * US;
+const START: u64 = 10_000 * MS;
+
+/// A kind of call. Kinds arrive in turn.
+#[derive(Clone, Copy)]
+struct Kind {
+    bytes: u64,
+    /// The node's time for it.
+    work_ns: u64,
+    deadline_ns: u64,
+}
+
+const SMALL: Kind = Kind {
+    bytes: 7000,
+    work_ns: 20 * US,
+    deadline_ns: 20 * MS,
+};
+
+/// Threads that take requests from a queue, and a node that serves one call at a time.
+#[derive(Clone, Copy)]
+struct Scene<'k> {
+    kinds: &'k [Kind],
+    /// The offered work, relative to the node's capacity.
+    load: f64,
+    threads: usize,
+    /// Whether a call gets its whole deadline, however long its request was queued.
+    is_whole: bool,
+    /// The time on the wire of the call with this number.
+    delay_ns: fn(u64) -> u64,
+    /// For how long the node pauses in the beginning.
+    pause_ns: u64,
+}
+
+const RANKING: Scene<'_> = Scene {
+    kinds: &[SMALL],
+    load: 3.0,
+    threads: 64,
+    is_whole: false,
+    delay_ns: |number| 30 * US + mix64(number) % (300 * US),
+    pause_ns: 0,
+};
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Outcome {
+    timely: u64,
+    late: u64,
+    refused: u64,
+}
+
+impl Scene<'_> {
+    const LENGTH_NS: u64 = 5000 * MS;
+
+    /// What becomes of the calls of each kind.
+    fn play(self) -> Vec<Outcome> {
+        let work_ns: u64 = self.kinds.iter().map(|own| own.work_ns).sum();
+        let every_ns = (work_ns as f64 / self.kinds.len() as f64 / self.load) as u64;
+        let mut outcomes = vec![Outcome::default(); self.kinds.len()];
+        let (load, mut free_ns, mut now) = (Load::default(), START + self.pause_ns, START);
+        // The end and the number of each call in flight, with its beginning, timeout and entry.
+        let mut flying = BinaryHeap::<Reverse<(u64, u64, [u64; 2], Entry)>>::new();
+        for number in 0..Self::LENGTH_NS / every_ns {
+            let due_ns = START + number * every_ns;
+            now = now.max(due_ns);
+            while let Some(&Reverse((end_ns, own, [begun_ns, within_ns], entry))) = flying.peek()
+                && (end_ns <= now || flying.len() == self.threads)
+            {
+                flying.pop();
+                now = now.max(end_ns);
+                let bytes = self.kinds[own as usize % self.kinds.len()].bytes;
+                let within = Duration::from_nanos(within_ns);
+                let call = Ended {
+                    bytes,
+                    entry: Some(entry),
+                    took: Duration::from_nanos(end_ns - begun_ns),
+                };
+                load.leave();
+                let outcome = &mut outcomes[own as usize % self.kinds.len()];
+                if call.took < within {
+                    outcome.timely += 1;
+                    load.answered(end_ns, call);
+                } else {
+                    outcome.late += 1;
+                    load.missed(end_ns, call, true);
+                }
+            }
+            let at = number as usize % self.kinds.len();
+            let kind = self.kinds[at];
+            let queued_ns = (now - due_ns) * u64::from(!self.is_whole);
+            let within_ns = kind.deadline_ns.saturating_sub(queued_ns);
+            let (bytes, within) = (kind.bytes, Duration::from_nanos(within_ns));
+            if within.is_zero() || load.is_full(now, Demand { bytes, within }) {
+                outcomes[at].refused += 1;
+                continue;
+            }
+            // The node drops a call that has expired, at half the cost.
+            let has_expired = free_ns.max(now) > now + within_ns;
+            free_ns = free_ns.max(now) + kind.work_ns / (1 + u64::from(has_expired));
+            let end_ns = (free_ns + (self.delay_ns)(number)).min(now + within_ns);
+            let entry = load.enter(Demand { bytes, within });
+            flying.push(Reverse((end_ns, number, [now, within_ns], entry)));
+        }
+        outcomes
+    }
+
+    /// Checks that the node's time goes to timely calls, and that few sent calls are late.
+    #[track_caller]
+    fn holds(self) -> Vec<Outcome> {
+        let all = self.play();
+        let useful = |(own, kind): (&Outcome, &Kind)| own.timely * kind.work_ns;
+        let useful_ns: u64 = all.iter().zip(self.kinds).map(useful).sum();
+        let late: u64 = all.iter().map(|own| own.late).sum();
+        let sent: u64 = all.iter().map(|own| own.timely + own.late).sum();
+        assert!(useful_ns > Self::LENGTH_NS * 9 / 10, "{useful_ns}: {all:?}");
+        assert!(late * 100 <= sent * 3, "{all:?}");
+        all
+    }
+}
+
+#[test]
+fn goodput_holds_when_requests_spend_their_time_in_the_callers_queue() {
+    for load in [1.1, 1.5, 3.0, 10.0] {
+        Scene { load, ..RANKING }.holds();
+    }
+}
+
+#[test]
+fn goodput_holds_with_one_thread() {
+    let delay_ns = |number| mix64(number) % (2 * US);
+    for load in [1.5, 3.0] {
+        let threads = 1;
+        Scene {
+            load,
+            threads,
+            delay_ns,
+            ..RANKING
+        }
+        .holds();
+    }
+}
+
+#[test]
+fn goodput_holds_when_calls_with_whole_deadlines_queue_at_the_node() {
+    let deadline_ns = 2 * MS;
+    Scene {
+        kinds: &[Kind {
+            deadline_ns,
+            ..SMALL
+        }],
+        threads: 256,
+        is_whole: true,
+        ..RANKING
+    }
+    .holds();
+}
+
+#[test]
+fn calls_with_time_to_spare_are_served_beside_hurried_and_large_ones() {
+    let patient = Kind {
+        deadline_ns: 5000 * MS,
+        ..SMALL
+    };
+    let large = Kind {
+        bytes: 280_000,
+        work_ns: 200 * US,
+        ..SMALL
+    };
+    let kinds = &[patient, SMALL, SMALL, SMALL, large];
+    let all = Scene { kinds, ..RANKING }.holds();
+    assert_eq!([all[0].late, all[0].refused], [0, 0]);
+}
+
+#[test]
+fn a_distant_node_with_some_late_calls_is_not_shed_for_long_after_a_pause() {
+    let distant = Scene {
+        load: 0.1,
+        threads: 1000,
+        is_whole: true,
+        delay_ns: |number| 14 * MS + 10 * MS * u64::from(mix64(number).is_multiple_of(20)),
+        ..RANKING
+    };
+    assert_eq!(distant.play()[0].refused, 0);
+    let pause_ns = 100 * MS;
+    let [paused] = Scene {
+        pause_ns,
+        ..distant
+    }
+    .play()[..] else {
+        unreachable!()
+    };
+    assert!(
+        (1..paused.timely / 20).contains(&paused.refused),
+        "{paused:?}"
+    );
+}
+
+const HURRIED: Demand = Demand {
+    bytes: 1000,
+    within: Duration::from_millis(4),
+};
+
+/// Sends so many calls at once, and returns them as they are after `took_ms`.
+fn calls(node: &Load, count: usize, took_ms: u64) -> Vec<Ended> {
+    let call = |_| Ended {
+        bytes: HURRIED.bytes,
+        entry: Some(node.enter(HURRIED)),
+        took: Duration::from_millis(took_ms),
+    };
+    let all = Vec::from_iter((0..count).map(call));
+    all.iter().for_each(|_| node.leave());
+    all
+}
+
+/// A node at which one call after the other has taken 6 ms.
+fn slow_node(is_answering: bool) -> Load {
+    let node = Load::default();
+    (0..100).for_each(|_| _ = node.missed(START, calls(&node, 1, 6)[0], is_answering));
+    node
+}
+
+#[test]
+fn nothing_is_refused_after_one_late_frame_or_for_a_size_without_a_measure() {
+    let node = Load::default();
+    (calls(&node, 64, 6).into_iter()).for_each(|own| _ = node.missed(START, own, true));
+    assert!(!node.sheds(START));
+    let (node, bytes) = (slow_node(true), 1 << 20);
+    assert!(node.is_full(START, HURRIED) && !node.is_full(START, Demand { bytes, ..HURRIED }));
+}
+
+#[test]
+fn a_silent_node_is_never_full() {
+    assert!(!slow_node(false).is_full(START, HURRIED));
+    let node = slow_node(true);
+    node.enter(HURRIED);
+    assert!(node.is_full(START + 17 * MS, HURRIED) && !node.is_full(START + 18 * MS, HURRIED));
+}
+
+#[test]
+fn an_idle_node_is_probed_and_one_timely_probe_shows_its_recovery() {
+    let node = slow_node(true);
+    assert!(node.is_full(START + MS, HURRIED) && !node.is_full(START + 2 * MS, HURRIED));
+    node.answered(START + 3 * MS, calls(&node, 1, 1)[0]);
+    assert!(!node.is_full(START + 3 * MS, HURRIED));
+}

@@ -1,0 +1,151 @@
+//! Refuses a call whose nodes have no room for it, before anything is planned.
+//!
+//! The decision is for the whole call. If only some of its tables were refused, the others would
+//! still take a node's time for a request that has failed. [`crate::overload`] measures the nodes.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mneme_proto::frame::Missing;
+use mneme_proto::string_ids::string_key;
+
+use super::Puller;
+use crate::call_log::CallEvent;
+use crate::clock::now_ns;
+use crate::error::ClientError;
+use crate::limits::REFUSALS_PER_YIELD;
+use crate::many::Keys;
+use crate::options::PullOptions;
+use crate::overload::Demand;
+use crate::router::NodeRoute;
+use crate::table::Table;
+
+/// One table's part of a call.
+type Asked<'a> = (&'a Table, Keys<'a>, &'a PullOptions);
+
+/// A call that was refused. It is for bindings.
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+pub struct Refused {
+    node: Arc<str>,
+}
+
+impl From<Refused> for ClientError {
+    fn from(Refused { node }: Refused) -> Self {
+        Self::Overloaded { node }
+    }
+}
+
+impl Table {
+    /// Whether [`admit`] may refuse calls of this table's client. It is for bindings.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_shedding(&self) -> bool {
+        self.cluster().overloads.may_shed()
+    }
+}
+
+/// Decides whether a call is sent, and counts it as failed if it is not. Every pull asks this. A
+/// binding asks first, so that a refused call needs no buffers.
+///
+/// # Errors
+/// All copies of one of the call's shards are at nodes that have no room for it.
+#[doc(hidden)]
+#[inline(never)]
+pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), Refused> {
+    thread_local!(static REFUSALS: Cell<u32> = const { Cell::new(0) });
+    let refusals = REFUSALS.take() + 1;
+    let Some((first, ..)) = pulls.clone().next() else {
+        return Ok(());
+    };
+    let cluster = first.cluster();
+    let Some(now_ns) = cluster.overloads.sheds_at(now_ns) else {
+        return Ok(());
+    };
+    let (mut bytes, mut within) = (0, Duration::MAX);
+    for (table, keys, options) in pulls.clone() {
+        let puller = table.puller();
+        let may_be_in_place = || table.frame_options(options).may_be_in_place();
+        if options.missing == Missing::Init
+            || puller.mapped.was_mapped() && may_be_in_place()
+            || !std::ptr::eq(&*puller.cluster, cluster)
+        {
+            return Ok(());
+        }
+        bytes += puller.bytes_of(keys.len());
+        within = within.min(options.deadline.unwrap_or(cluster.config.deadline));
+    }
+    let shedding = cluster.overloads.shedding.load();
+    let is_full = |node: &NodeRoute| {
+        let own = shedding.iter().find(|(own, _)| own.is_process_of(node));
+        own.is_some_and(|(_, load)| load.is_full(now_ns, Demand { bytes, within }))
+    };
+    if !shedding.iter().any(|(node, _)| is_full(node)) {
+        return Ok(());
+    }
+    let Some(node) = pulls.clone().find_map(|own| full_node(own, &is_full)) else {
+        return Ok(());
+    };
+    let counts = (pulls.clone()).map(|(table, keys, _)| (&table.puller().counts, keys.len()));
+    (cluster.joint_counts).count(counts, Duration::ZERO, [false, true]);
+    cluster.calls.log_quick("pull", || CallEvent {
+        table: first.puller().counts.name.clone(),
+        tables: pulls.clone().count(),
+        keys: pulls.clone().map(|(_, keys, _)| keys.len()).sum(),
+        error: Some("Overloaded".into()),
+        node: Some((cluster.nodes.to(&node), Duration::ZERO)),
+        ..CallEvent::default()
+    });
+    REFUSALS.set(refusals % REFUSALS_PER_YIELD);
+    if refusals == REFUSALS_PER_YIELD {
+        std::thread::yield_now();
+    }
+    let node = Arc::clone(&node.name);
+    Err(Refused { node })
+}
+
+/// A full node that a table's pull cannot do without.
+fn full_node(
+    (table, keys, options): Asked<'_>,
+    is_full: &dyn Fn(&NodeRoute) -> bool,
+) -> Option<Arc<NodeRoute>> {
+    let (puller, options) = (table.puller(), table.frame_options(options));
+    let router = puller.map.router();
+    let routes = options.routes(&router);
+    // These pulls may need no request, or have an error of their own.
+    if !routes.is_plain
+        || router.is_near && options.may_be_in_place()
+        || puller.cluster.row_caches.is_on() && puller.row_cache.is_for(&router)
+        || router.offers_rdma && puller.remote_shards(&router, options).is_some()
+    {
+        return None;
+    }
+    let is_full = |at: &u32| is_full(&routes.nodes[*at as usize]);
+    let mut nodes = 0..routes.nodes.len() as u32;
+    if keys.len() > nodes.len() && !nodes.any(|at| is_full(&at)) {
+        return None;
+    }
+    let needed_node = |key: u64| {
+        let shard = routes.shard(key).ok()?;
+        let others = routes.reads_any_copy().then(|| routes.others(shard));
+        let is_needed = |_: &u32| others.unwrap_or_default().iter().all(is_full);
+        Some(routes.node_of(shard))
+            .filter(is_full)
+            .filter(is_needed)
+    };
+    let at = match keys {
+        Keys::Numbers(keys) => keys.iter().copied().find_map(needed_node),
+        Keys::Strings(ids) => ids.iter().map(|id| string_key(id)).find_map(needed_node),
+    };
+    Some(Arc::clone(&routes.nodes[at? as usize]))
+}
+
+impl Puller {
+    /// The size by which the time of a pull of so many `keys` is estimated.
+    #[inline]
+    pub(super) const fn bytes_of(&self, keys: usize) -> u64 {
+        (keys as u64).wrapping_mul(self.key_bytes)
+    }
+}

@@ -1,0 +1,56 @@
+"""What a program sees of a call that an overload refuses."""
+
+from __future__ import annotations
+
+import pickle
+
+import mneme
+import numpy as np
+import pytest
+
+HOPELESS = 1e-6
+
+
+def refusal(call):
+    """Lets calls miss their deadline between others that are answered, until one is refused."""
+    for _ in range(5000):
+        call(60)
+        for _ in range(4):
+            with pytest.raises(mneme.DeadlineError) as raised:
+                call(HOPELESS)
+            if "is overloaded" in str(raised.value):
+                return raised.value
+    raise AssertionError("no call was refused")
+
+
+@pytest.fixture
+def client(cluster):
+    with mneme.connect(cluster.config, path="tcp") as client:
+        yield client
+
+
+@pytest.fixture
+def tables(client, name):
+    return [client.create_table(f"{name}-{at}", dim=1, shards=1) for at in range(3)]
+
+
+@pytest.mark.parametrize("way", ["blocking", "background"])
+def test_each_table_of_a_refused_call_has_an_error(client, tables, way):
+    keys = dict.fromkeys([tables[0], tables[1].name, tables[2]], (1,))
+    out = {table: np.zeros((1, 1), "f4") for table in keys}
+
+    def call(deadline):
+        if way == "blocking":
+            return client.pull_many(keys, out=out, deadline=deadline)
+        return client.pull_many_async(keys, deadline=deadline).result()
+
+    error = refusal(call)
+    assert [own.table for own in (error, *error.others)] == [own.name for own in tables]
+    assert all(type(own) is mneme.DeadlineError and not own.others for own in error.others)
+    failures = [client.stats()["tables"][own.name]["pulls"]["failures"] for own in tables]
+    assert len(set(failures)) == 1
+
+
+def test_a_refused_pull_of_one_table_names_it(tables):
+    error = refusal(lambda deadline: tables[0].pull([1], deadline=deadline))
+    assert pickle.loads(pickle.dumps(error)).table == tables[0].name and not error.others
