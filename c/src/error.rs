@@ -3,8 +3,9 @@
 use std::any::Any;
 use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int};
-use std::fmt::Write;
+use std::fmt::{self, Display, Formatter, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use mneme_client::{ClientError, Refusal};
 
@@ -52,7 +53,14 @@ pub const MNEME_ERROR_NO_GPU: c_int = 18;
 /// The message of this thread's last error, or "". It is valid until the thread's next error.
 #[unsafe(no_mangle)]
 pub extern "C" fn mneme_error_message() -> *const c_char {
-    let message = MESSAGE.try_with(|message| message.borrow().as_ptr());
+    let message = MESSAGE.try_with(|own| {
+        let (text, latest) = &mut *own.borrow_mut();
+        if let Some(latest) = latest.take() {
+            let latest = latest.to_string().replace('\0', "\\0");
+            *text = CString::new(latest).unwrap_or_default();
+        }
+        text.as_ptr()
+    });
     message.unwrap_or(c"".as_ptr())
 }
 
@@ -63,7 +71,8 @@ pub extern "C" fn mneme_version() -> *const c_char {
 }
 
 thread_local! {
-    static MESSAGE: RefCell<CString> = RefCell::default();
+    /// The text that was last asked for, and the message of a later error.
+    static MESSAGE: RefCell<(CString, Option<Message>)> = RefCell::default();
 }
 
 pub type Result<T = ()> = std::result::Result<T, Error>;
@@ -72,13 +81,29 @@ pub type Result<T = ()> = std::result::Result<T, Error>;
 #[derive(Debug, Clone)]
 pub struct Error {
     code: c_int,
-    message: String,
+    message: Message,
+}
+
+#[derive(Debug, Clone)]
+enum Message {
+    Text(String),
+    /// The node of a refused pull. Its text would cost more than the refusal, and is seldom read.
+    Overloaded(Arc<str>),
+}
+
+impl Display for Message {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self.clone() {
+            Self::Text(text) => f.write_str(&text),
+            Self::Overloaded(node) => ClientError::Overloaded { node }.fmt(f),
+        }
+    }
 }
 
 impl Error {
     #[cold]
     pub fn new(code: c_int, message: impl Into<String>) -> Self {
-        let message = message.into();
+        let message = Message::Text(message.into());
         Self { code, message }
     }
 
@@ -109,13 +134,19 @@ impl Error {
 
     /// Says what the error is about.
     pub fn context(self, subject: &str) -> Self {
-        Self::new(self.code, [subject, ": ", &self.message].concat())
+        Self::new(self.code, format!("{subject}: {}", self.message))
     }
 }
 
 impl From<ClientError> for Error {
     fn from(error: ClientError) -> Self {
-        (&error).into()
+        match error {
+            ClientError::Overloaded { node } => Self {
+                code: MNEME_ERROR_DEADLINE,
+                message: Message::Overloaded(node),
+            },
+            other => (&other).into(),
+        }
     }
 }
 
@@ -176,11 +207,7 @@ pub fn boundary(body: impl FnOnce() -> Result) -> c_int {
 
 #[cold]
 fn record(error: Error) -> c_int {
-    let message = CString::new(error.message).unwrap_or_else(|error| {
-        let text = String::from_utf8_lossy(&error.into_vec()).replace('\0', "\\0");
-        CString::new(text).unwrap_or_default()
-    });
     // An exiting thread may have lost its thread-local, and then the message is dropped.
-    let _ = MESSAGE.try_with(|own| own.replace(message));
+    let _ = MESSAGE.try_with(|own| own.borrow_mut().1 = Some(error.message));
     error.code
 }

@@ -133,10 +133,19 @@ pub unsafe fn get_inherited<'a, T>(name: &str, handle: *const Handle<T>) -> Resu
 ///
 /// # Safety
 /// As [`get`].
+#[inline(always)]
 pub unsafe fn get_if_own<'a, T>(handle: *const Handle<T>) -> Option<&'a T> {
-    // SAFETY: it is not null, and the caller guarantees the rest.
-    let handle = unsafe { checked("handle", handle).ok()?.as_ref() };
+    // SAFETY: it is aligned, and the caller guarantees the rest.
+    let handle = handle.is_aligned().then(|| unsafe { handle.as_ref() })??;
     (handle.forks == FORKS.load(Ordering::Relaxed)).then_some(&handle.value)
+}
+
+/// # Safety
+/// As [`get`], and [`get_if_own`] has accepted the handle.
+#[inline(always)]
+pub unsafe fn get_unchecked<'a, T>(handle: *const Handle<T>) -> &'a T {
+    // SAFETY: the caller's contract.
+    unsafe { &(*handle).value }
 }
 
 /// Frees a handle of this process, and returns its value.

@@ -220,17 +220,36 @@ pub unsafe extern "C" fn mneme_pull_many(
 #[inline(always)]
 unsafe fn refusal(given: &[mneme_table_pull]) -> Option<Refused> {
     let first = given.first()?;
-    // SAFETY: the caller's contract.
+    // SAFETY: the caller's contract, and `is_valid` checks the rest.
     unsafe {
-        let table = |own: &mneme_table_pull| Some(handle::get_if_own(own.table)?.inner.as_async());
-        if !table(first)?.is_shedding() || given.iter().any(|own| own.options != first.options) {
+        let is_valid = |own: &mneme_table_pull| {
+            own.options == first.options
+                && handle::get_if_own(own.table).is_some()
+                && (own.count == 0 || !own.keys.is_null() && own.keys.is_aligned())
+                && own.count <= u32::MAX as usize
+        };
+        let table = handle::get_if_own(first.table)?.inner.as_async();
+        if !(table.is_shedding() && given.iter().all(is_valid)) {
             return None;
         }
         let options = foreign::options("options", first.options).ok()?;
         let options = &options.checked().ok()?;
-        let keys = |own: &mneme_table_pull| foreign::slice("keys", own.keys, own.count).ok();
-        admit((given.iter()).filter_map(|own| Some((table(own)?, keys(own)?.into(), options))))
-            .err()
+        let pulls = given.iter().map(
+            #[inline(always)]
+            |own| {
+                let keys = if own.count == 0 {
+                    &[]
+                } else {
+                    slice::from_raw_parts(own.keys, own.count)
+                };
+                (
+                    handle::get_unchecked(own.table).inner.as_async(),
+                    keys.into(),
+                    options,
+                )
+            },
+        );
+        admit(pulls).err()
     }
 }
 

@@ -26,7 +26,11 @@ use crate::stats::{Sums, TableStats};
 #[inline]
 pub(crate) fn stripe() -> usize {
     static THREADS: AtomicUsize = AtomicUsize::new(0);
-    thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % THREAD_STRIPES);
+    thread_local!(static STRIPE: usize = match std::thread::current().name() {
+        // Each large call has new helpers, which would soon have allocated all stripes.
+        Some(mneme_host::pieces::HELPER_NAME) => 0,
+        _ => THREADS.fetch_add(1, Ordering::Relaxed) % THREAD_STRIPES,
+    });
     STRIPE.with(|stripe| *stripe)
 }
 

@@ -503,12 +503,12 @@ pub(crate) const TIMER_STEP: Duration = Duration::from_millis(2 * !cfg!(mneme_si
 /// repeated over QUIC merely because half of its time is over.
 pub(crate) const TCP_LATE_ANSWER_TRUSTED: Duration = Duration::from_secs(1);
 
-/// After a late call, a node's calls are timed for this long and twice that call's time. Its first
-/// period of shedding is as long.
+/// After a late call, a node's calls are timed for this long and twice that call's time.
 pub(crate) const OVERLOAD_WATCHED: Duration = Duration::from_millis(100);
 
-/// The longest period of shedding. Between two periods about a hundred calls are late.
-pub(crate) const SHED_PERIOD_MAX: Duration = Duration::from_millis(1600);
+/// For how long calls to an overloaded node are shed. Before the next period about a hundred calls
+/// are late, which is under 1 % from 3,000 calls per second on.
+pub(crate) const SHED_PERIOD: Duration = Duration::from_secs(4);
 
 /// A missed deadline is made up for by this many timely answers. So a node is overloaded only if
 /// over a quarter of its calls are late.
@@ -524,13 +524,19 @@ pub(crate) const OVERLOAD_OWED: u64 = 256;
 /// A call that is alone at its node takes as long as this many more calls in flight would add.
 pub(crate) const LONE_CALL_STEPS: u64 = 4;
 
-/// The margin on a call's expected time grows by the first fraction with each late call, and shrinks
-/// by the second with each timely one. It settles where about 1 % of the sent calls are late.
-pub(crate) const MARGIN_MISSES: u64 = 40;
-pub(crate) const MARGIN_ANSWERS: u64 = 4096;
+/// The margin on a call's expected time doubles with a late call, and shrinks by this fraction with
+/// each timely one. So about 1 % of the sent calls are late if 64 are late at once.
+pub(crate) const MARGIN_ANSWERS: u64 = 8192;
+
+/// The expected time of a size of call shrinks by this fraction with each timely call of another.
+pub(crate) const STEP_FADES_IN: u64 = 1024;
 
 /// The largest margin. Calls that are late with it have met a pause, which no margin covers.
 pub(crate) const MARGIN_MAX: u64 = 16;
+
+/// The largest margin for a call that has about its whole timeout. No later call would have more,
+/// so a larger one would only leave the node idle.
+pub(crate) const MARGIN_WHOLE_MAX: u64 = 2;
 
 /// A thread yields its core after this many refused calls in a row. It may be repeating them in a
 /// loop, which would hold up the calls that are let through.

@@ -67,10 +67,17 @@ impl<'py> Push<'py> {
         link: &Link,
         all: Vec<PushArguments<'py>>,
         deadline: Option<f64>,
+        are_current: bool,
     ) -> PyResult<Vec<Self>> {
         let mut left = deadline_of(py, deadline)?;
         let targets = all.iter().map(|own| Target::of(&own.0));
-        let tables = open_now(py, link, &targets.collect::<PyResult<Vec<_>>>()?, &mut left)?;
+        let tables = open_now(
+            py,
+            link,
+            &targets.collect::<PyResult<Vec<_>>>()?,
+            are_current,
+            &mut left,
+        )?;
         let one = |(arguments, opened): (PushArguments<'py>, Arc<Opened>)| {
             let PushArguments(table, given, mut values, mode, step, lr) = arguments;
             let fence = table.cast::<Table>().ok().and_then(|own| own.get().fence);
@@ -113,7 +120,7 @@ pub fn push_many<'py>(
     pushes: Vec<PushArguments<'py>>,
     deadline: Option<f64>,
 ) -> PyResult<Vec<Any<'py>>> {
-    let pushes = Push::all(py, link, pushes, deadline)?;
+    let pushes = Push::all(py, link, pushes, deadline, false)?;
     let Some(first) = pushes.first() else {
         return Ok(Vec::new());
     };
@@ -139,16 +146,18 @@ pub fn push_many<'py>(
     results.collect()
 }
 
-/// Begins pushes in the background. Returns the job of each.
+/// Begins pushes in the background. Returns the job of each. `are_current` is as for [`open_now`].
 #[pyfunction]
+#[pyo3(signature = (link, pushes, deadline, are_current=false))]
 pub fn begin_pushes<'py>(
     py: Python<'py>,
     link: &Link,
     pushes: Vec<PushArguments<'py>>,
     deadline: Option<f64>,
+    are_current: bool,
 ) -> PyResult<Vec<Job>> {
     let mut calls = Vec::new();
-    for push in Push::all(py, link, pushes, deadline)? {
+    for push in Push::all(py, link, pushes, deadline, are_current)? {
         let (opened, keys) = (push.opened, push.keys);
         let bytes = push.values.as_ref().map_or(0, |own| own.bytes().len());
         crate::errors::check_room(py, 1, bytes)?;

@@ -76,10 +76,12 @@ impl<'a> Target<'a> {
 /// Opens the tables of a push, and takes the time for that off `left`. One request asks whether
 /// the names that are kept still mean the same tables. Without it, the other pushes of a call
 /// could be applied although one of its tables is gone, or a push could go to a dropped table.
+/// `are_current` says that such a request was made since the call began.
 pub fn open_now(
     py: Python<'_>,
     link: &Link,
     targets: &[Target<'_>],
+    are_current: bool,
     left: &mut Option<Duration>,
 ) -> PyResult<Vec<Arc<Opened>>> {
     let (began, all) = (Instant::now(), *left);
@@ -91,8 +93,8 @@ pub fn open_now(
     }));
     let tables = kept.iter().flatten().map(|opened| opened.table(py));
     let tables = tables.collect::<PyResult<Vec<_>>>()?;
-    let mut confirmed = Vec::new().into_iter();
-    if let Some(first) = kept.iter().flatten().next() {
+    let mut confirmed = vec![true; tables.len()].into_iter();
+    if let Some(first) = kept.iter().flatten().next().filter(|_| !are_current) {
         let client = live.own(py)?;
         let answer = detached(py, || client.confirm_tables(&tables, time()))?;
         let failed = |error| errors::of_client(py, Some(&first.rows.table), &error);

@@ -16,7 +16,8 @@ use crate::limits::NETWORK_THREADS_MAX;
 use crate::pull::call::{self, Slot};
 
 impl Driver {
-    /// Pulls tables that have so many `bytes` of rows. Returns false if they still need a call.
+    /// Pulls tables that have so many `bytes` of rows. Returns false if nothing was pulled, or if
+    /// the pull must be repeated.
     #[cold]
     pub(super) fn spread(&self, tables: &mut [Slot<'_>], bytes: usize) -> bool {
         if !tables.iter().all(|own| own.args.may_spread()) {
@@ -66,10 +67,16 @@ impl Driver {
     fn run_side_by_side(&self, groups: Vec<&mut [Slot<'_>]>, helpers: Helpers) {
         // Each thread holds `working` for reading while it may have a group.
         let (groups, working) = (Mutex::new(groups), RwLock::new(()));
+        let begun = clock::now();
         let next = || lock(&groups).pop();
         let work_off = async || {
             let _working = working.read().await;
             while let Some(group) = next() {
+                // A helper may begin late, or never.
+                let waited = clock::since(begun);
+                for own in &mut *group {
+                    own.args.within = own.args.within.saturating_sub(waited);
+                }
                 call::run(group).await;
             }
         };

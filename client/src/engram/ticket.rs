@@ -4,8 +4,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{Either, select};
-use mneme_host::blocking::{block_on, spawn_blocking};
+use futures::future::{BoxFuture, Either, select};
+use mneme_host::blocking::Thread;
+use mneme_host::pieces::HELPER_NAME;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::{Buffers, Engram, Shape};
@@ -24,6 +26,7 @@ pub struct Ticket {
 }
 
 type Fetched = Result<RowBuffer, ClientError>;
+type Fetching = BoxFuture<'static, Fetched>;
 
 #[derive(Debug)]
 enum Fetch {
@@ -45,15 +48,25 @@ async fn fetch(engram: Engram, mut buffers: Buffers, mut rows: RowBuffer) -> Fet
     pulled.map(|()| rows)
 }
 
-/// Runs a fetch on a thread of the runtime's pool. Dropping the future ends it.
-async fn on_another_thread(fetch: impl Future<Output = Fetched> + Send + 'static) -> Fetched {
-    let (_wanted, unwanted) = oneshot::channel::<()>();
-    let run = move || match block_on(select(pin!(fetch), unwanted)) {
-        Either::Left((fetched, _)) => fetched,
-        Either::Right(_) => Err(ClientError::Interrupted),
+/// Runs a fetch on a new thread, if one can be started. Dropping the result ends it.
+fn on_another_thread(fetch: Fetching) -> Fetching {
+    let (give, given) = oneshot::channel::<Fetching>();
+    let (mut done, fetched) = oneshot::channel();
+    let run = async move {
+        let fetch = given.await.ok()?;
+        let ended = match select(pin!(done.closed()), fetch).await {
+            Either::Left(_) => return None,
+            Either::Right((ended, _)) => ended,
+        };
+        done.send(ended).ok()
     };
-    let ended = AbortOnDrop(spawn_blocking(run)).ended().await;
-    ended.unwrap_or(Err(ClientError::Interrupted))
+    let runtime = Handle::current();
+    let _ = Thread::spawn(HELPER_NAME, move || _ = runtime.block_on(run));
+    let or_lost = |own: Result<_, _>| own.unwrap_or(Err(ClientError::Interrupted));
+    match give.send(fetch) {
+        Ok(()) => fetched.map(or_lost).boxed(),
+        Err(fetch) => fetch,
+    }
 }
 
 #[mneme_macros::blocking]
@@ -63,12 +76,10 @@ impl Ticket {
     pub(super) fn begin(engram: Engram, shape: Shape, buffers: Buffers, rows: RowBuffer) -> Self {
         let is_long =
             rows.len() >= PREFETCH_THREAD_FROM_BYTES && engram.table.mapped().was_mapped();
-        let fetching = fetch(engram.clone(), buffers, rows);
-        let mut fetching = if is_long {
-            on_another_thread(fetching).boxed()
-        } else {
-            fetching.boxed()
-        };
+        let mut fetching = fetch(engram.clone(), buffers, rows).boxed();
+        if is_long {
+            fetching = on_another_thread(fetching);
+        }
         let fetch = match fetching.as_mut().now_or_never() {
             Some(fetched) => Fetch::Done(fetched),
             None => {

@@ -17,7 +17,7 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::limits::TABLES_SHARED_FROM_KEYS;
 use crate::options::{PullOptions, PushReport, Values};
-use crate::paths::frames::together::together;
+use crate::paths::frames::together::{in_steps, together};
 use crate::pull::Failure;
 use crate::pull::call::{self, Slot};
 use crate::pull::gate::{Refused, admit};
@@ -157,8 +157,12 @@ impl<'a, T> TablePull<'a, T> {
     #[must_use]
     pub fn has_steps(&self) -> bool {
         let bags = self.converted.as_ref().and_then(|own| own.bags.as_ref());
+        self.creates_ids() || bags.is_some_and(|bags| bags.is_for_nodes || self.options.with_state)
+    }
+
+    #[inline]
+    fn creates_ids(&self) -> bool {
         self.options.missing == Missing::Init && matches!(self.keys, Keys::Strings(_))
-            || bags.is_some_and(|bags| bags.is_for_nodes || self.options.with_state)
     }
 
     /// Makes pulls of which some have several steps. `handle` returns a table's async handle.
@@ -166,15 +170,26 @@ impl<'a, T> TablePull<'a, T> {
         mut all: Vec<Self>,
         handle: impl Fn(&'a T) -> Result<&'a Table, Refusal>,
     ) -> Vec<Result<Vec<Status>, ClientError>> {
-        let tables = Vec::from_iter(all.iter().map(|own| handle(own.table)));
-        let mut attempts = Attempts::begin(tables.iter().flatten().next().copied());
+        let tables = Vec::from_iter(
+            all.iter()
+                .map(|own| Ok(handle(own.table)?.clone().admitted())),
+        );
+        if let Err(call) = Self::admit(&all, &|table| Ok(handle(table)?)) {
+            return Vec::from_iter(all.iter().map(|_| Err(call.clone().into())));
+        }
+        let creates = all.iter().any(Self::creates_ids);
+        let mut attempts = Attempts::begin(tables.iter().flatten().next());
         loop {
             let mut calls = Vec::with_capacity(all.len());
             for (pull, table) in all.iter_mut().zip(&tables) {
-                calls.push(pull.run(table.clone()));
+                calls.push(pull.run(table.as_ref().map_err(Refusal::clone)));
             }
-            let results = together(calls).await;
-            match attempts.must_repeat(tables.iter().flatten().copied()) {
+            let results = if creates {
+                in_steps(together(calls)).await
+            } else {
+                together(calls).await
+            };
+            match attempts.must_repeat(tables.iter().flatten()) {
                 Ok(true) => {}
                 Ok(false) => return results,
                 Err(why) => return all_failed(all.len(), &why),

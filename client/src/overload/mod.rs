@@ -1,9 +1,9 @@
 //! Decides whether an overloaded node has room for a call. It reads no clock: times are nanoseconds
 //! since boot. Concurrent updates may be lost, which only changes when a call is refused.
 //!
-//! A node is *watched* after a late call: its calls are then counted and timed. If many are late
-//! although it answers, it *sheds* for a period. A call then needs the time that
-//! is expected with the calls in flight, times a margin that follows the share of late calls.
+//! After a late call, a node is *watched*: its calls are counted and timed. If many are late
+//! although it answers, the client *sheds* calls to it for a period. A call then needs the time
+//! that is expected with the calls in flight, times a margin that follows the share of late calls.
 //! Refusals never prolong a period, so each overload has to show itself again.
 
 use std::sync::Arc;
@@ -15,8 +15,9 @@ use arc_swap::ArcSwap;
 
 use crate::lateness::{SIZES, size_class};
 use crate::limits::{
-    ANSWERS_PER_MISS, HOPELESS_WEIGHT, LONE_CALL_STEPS, MARGIN_ANSWERS, MARGIN_MAX, MARGIN_MISSES,
-    OVERLOAD_OWED, OVERLOAD_PROBED_AFTER, OVERLOAD_WATCHED, PULL_REVIEWED_EVERY, SHED_PERIOD_MAX,
+    ANSWERS_PER_MISS, HOPELESS_WEIGHT, LONE_CALL_STEPS, MARGIN_ANSWERS, MARGIN_MAX,
+    MARGIN_WHOLE_MAX, OVERLOAD_OWED, OVERLOAD_PROBED_AFTER, OVERLOAD_WATCHED, PULL_REVIEWED_EVERY,
+    SHED_PERIOD, STEP_FADES_IN,
 };
 use crate::router::NodeRoute;
 
@@ -30,8 +31,36 @@ fn ns(time: Duration) -> u64 {
 /// What the time of a call depends on, and what it may take.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Demand {
-    pub(crate) bytes: u64,
-    pub(crate) within: Duration,
+    bytes: u64,
+    within: Duration,
+    /// See [`Timeouts::is_shortened`].
+    is_shortened: bool,
+}
+
+/// The timeouts that a client's calls have had: a bit for each half of a power of two.
+#[derive(Debug, Default)]
+struct Timeouts(AtomicU64);
+
+impl Timeouts {
+    #[inline]
+    fn bit(within: Duration) -> u64 {
+        let us = (within.as_micros().min(u32::MAX.into()) as u64).max(1);
+        1 << (us * us).ilog2()
+    }
+
+    #[inline]
+    fn add(&self, within: Duration) {
+        if self.0.load(Relaxed) & Self::bit(within) == 0 {
+            self.0.fetch_or(Self::bit(within), Relaxed);
+        }
+    }
+
+    /// Whether other calls have had about three times as long. This one has then probably spent
+    /// most of its time in the program's queue, and refusing it leaves later ones more time.
+    #[inline]
+    fn is_shortened(&self, within: Duration) -> bool {
+        self.0.load(Relaxed) & (Self::bit(within) << 3 | Self::bit(within) << 4) != 0
+    }
 }
 
 /// What a call has found at a node when it was sent.
@@ -39,18 +68,15 @@ pub(crate) struct Demand {
 pub(crate) struct Entry {
     /// The calls in flight before it.
     pub(crate) ahead: u64,
-    /// Whether its deadline was shorter than its expected time, and than that time with the margin.
-    is_hopeless: bool,
-    is_tight: bool,
+    /// Its timeout divided by its expected time, in the units of a margin.
+    spare: u64,
+    /// Whether it was sent only because the node was idle.
+    is_probe: bool,
 }
 
 impl Entry {
-    const fn is_probe(self) -> bool {
-        self.ahead == 0 && self.is_tight
-    }
-
     const fn weight(self) -> u64 {
-        if self.is_hopeless { HOPELESS_WEIGHT } else { 1 }
+        if self.spare < ONE { HOPELESS_WEIGHT } else { 1 }
     }
 }
 
@@ -67,9 +93,8 @@ pub(crate) struct Ended {
 #[derive(Debug, Default)]
 pub(crate) struct Load {
     watched_until_ns: AtomicU64,
-    /// The end of its latest period of shedding, and that period's length.
+    /// The end of its latest period of shedding.
     sheds_until_ns: AtomicU64,
-    period_ns: AtomicU64,
     /// When it was last known to answer, and when a call to it last ended.
     heard_ns: AtomicU64,
     used_ns: AtomicU64,
@@ -77,7 +102,7 @@ pub(crate) struct Load {
     owed: AtomicU64,
     margin: AtomicU64,
     in_flight: AtomicU64,
-    /// For each size of call, the moving mean of its time for each call in flight.
+    /// For each size of call, the mean *step*: the time that each call in flight adds to it.
     steps_ns: [AtomicU64; SIZES],
 }
 
@@ -85,12 +110,11 @@ impl Load {
     /// Counts a call as in flight until [`Load::leave`].
     pub(crate) fn enter(&self, demand: Demand) -> Entry {
         let ahead = self.in_flight.fetch_add(1, Relaxed);
-        let [is_hopeless, is_tight] =
-            (self.needs_ns(demand.bytes, ahead)).map(|own| own > ns(demand.within));
+        let [usual, needed] = self.needs_ns(demand, ahead);
         Entry {
             ahead,
-            is_hopeless,
-            is_tight,
+            spare: ns(demand.within).saturating_mul(ONE) / usual.max(1),
+            is_probe: ahead == 0 && needed > ns(demand.within),
         }
     }
 
@@ -105,10 +129,11 @@ impl Load {
 
     /// The time that a call is expected to take, and that time with the margin.
     #[inline]
-    fn needs_ns(&self, bytes: u64, ahead: u64) -> [u64; 2] {
-        let usual = self.steps_ns[size_class(bytes)].load(Relaxed) * (ahead + LONE_CALL_STEPS);
-        let needed = u128::from(usual) * u128::from(self.margin.load(Relaxed)) / u128::from(ONE);
-        [usual, needed as u64]
+    fn needs_ns(&self, demand: Demand, ahead: u64) -> [u64; 2] {
+        let step = self.steps_ns[size_class(demand.bytes)].load(Relaxed);
+        let most = [MARGIN_WHOLE_MAX, MARGIN_MAX][usize::from(demand.is_shortened)];
+        let (usual, margin) = (step * (ahead + LONE_CALL_STEPS), self.margin.load(Relaxed));
+        [usual, usual.saturating_mul(margin.min(most * ONE)) / ONE]
     }
 
     /// Whether a call is not to be sent. A silent node is never full, because its calls must find
@@ -116,7 +141,7 @@ impl Load {
     #[inline]
     pub(crate) fn is_full(&self, now_ns: u64, demand: Demand) -> bool {
         let ahead = self.in_flight.load(Relaxed);
-        let [usual, needed] = self.needs_ns(demand.bytes, ahead);
+        let [usual, needed] = self.needs_ns(demand, ahead);
         needed > ns(demand.within)
             && self.sheds(now_ns)
             && now_ns <= self.heard_ns.load(Relaxed) + usual + ns(PULL_REVIEWED_EVERY)
@@ -137,13 +162,19 @@ impl Load {
         if !self.sheds(now_ns) {
             let owed = self.owed.load(Relaxed).saturating_sub(entry.weight());
             self.owed.store(owed, Relaxed);
-        } else if entry.is_probe() {
+        } else if entry.is_probe {
             // It has met its deadline, so the node was left idle without need.
-            self.margin.store(ONE.max(margin / 2), Relaxed);
+            self.sheds_until_ns.store(now_ns, Relaxed);
+            self.margin.store(ONE, Relaxed);
             step.fetch_min(own, Relaxed);
         } else {
             let lower = margin - margin / MARGIN_ANSWERS;
             self.margin.store(ONE.max(lower), Relaxed);
+            // A size whose calls are all refused is never timed, so it must recover by itself.
+            for other in self.steps_ns.iter().filter(|own| !std::ptr::eq(*own, step)) {
+                let before = other.load(Relaxed);
+                other.store(before - before / STEP_FADES_IN, Relaxed);
+            }
         }
         add_to_mean(step, own);
     }
@@ -151,10 +182,11 @@ impl Load {
     /// Records a late call. `is_answering` says whether the node has answered anything while the
     /// call waited. Returns whether a period of shedding begins.
     fn missed(&self, now_ns: u64, call: Ended, is_answering: bool) -> bool {
-        let least_ns = ns(OVERLOAD_WATCHED + 2 * call.took);
-        if self.watched_until_ns.fetch_max(now_ns + least_ns, Relaxed) <= now_ns {
+        let until_ns = now_ns + ns(OVERLOAD_WATCHED + 2 * call.took);
+        if self.watched_until_ns.fetch_max(until_ns, Relaxed) <= now_ns {
             let known = self.steps_ns.iter().chain([&self.owed]);
             known.for_each(|own| own.store(0, Relaxed));
+            self.margin.store(ONE, Relaxed);
         }
         self.used_ns.store(now_ns, Relaxed);
         if is_answering {
@@ -164,10 +196,10 @@ impl Load {
         }
         let ended_ns = self.sheds_until_ns.load(Relaxed);
         if let Some(entry) = call.entry {
-            if now_ns < ended_ns && !entry.is_probe() {
-                let margin = self.margin.load(Relaxed);
-                let higher = margin + margin / MARGIN_MISSES;
-                self.margin.store(higher.min(MARGIN_MAX * ONE), Relaxed);
+            // Calls are late in bursts, which count once: a higher margin would have refused them.
+            let margin = self.margin.load(Relaxed);
+            if now_ns < ended_ns && entry.spare >= margin {
+                (self.margin).store((2 * margin).min(MARGIN_MAX * ONE), Relaxed);
             }
             // The call was cut short, so it can only raise the mean.
             let step = &self.steps_ns[size_class(call.bytes)];
@@ -177,28 +209,15 @@ impl Load {
             }
         }
         let debt = ANSWERS_PER_MISS * call.entry.map_or(1, Entry::weight);
-        now_ns >= ended_ns
-            && self.owed.fetch_add(debt, Relaxed) > OVERLOAD_OWED
-            && self.begin_period(now_ns, ended_ns, least_ns)
-    }
-
-    /// An overload that returns soon keeps its margin, and gets a longer period.
-    fn begin_period(&self, now_ns: u64, ended_ns: u64, least_ns: u64) -> bool {
-        let most_ns = ns(SHED_PERIOD_MAX);
-        let has_returned = ended_ns > 0 && now_ns < ended_ns + most_ns;
-        let longer_ns = 4 * self.period_ns.load(Relaxed) * u64::from(has_returned);
-        let period_ns = longer_ns.min(most_ns).max(least_ns);
-        let until_ns = now_ns + period_ns;
-        let begun = (self.sheds_until_ns).compare_exchange(ended_ns, until_ns, Relaxed, Relaxed);
-        if begun.is_ok() {
-            self.period_ns.store(period_ns, Relaxed);
-            self.watched_until_ns.fetch_max(until_ns + most_ns, Relaxed);
+        let begins = now_ns >= ended_ns && self.owed.fetch_add(debt, Relaxed) > OVERLOAD_OWED;
+        if begins {
+            let until_ns = now_ns + ns(SHED_PERIOD);
+            self.sheds_until_ns.store(until_ns, Relaxed);
+            // An overload that returns at once keeps its margin.
+            (self.watched_until_ns).fetch_max(until_ns + ns(OVERLOAD_WATCHED), Relaxed);
             self.owed.store(0, Relaxed);
-            if !has_returned {
-                self.margin.store(ONE, Relaxed);
-            }
         }
-        begun.is_ok()
+        begins
     }
 }
 
@@ -216,6 +235,7 @@ pub(crate) struct Overloads {
     /// so that calls need not read the clock.
     watched_until_ns: AtomicU64,
     sheds_until_ns: AtomicU64,
+    timeouts: Timeouts,
     pub(crate) shedding: ArcSwap<Vec<(Arc<NodeRoute>, Arc<Load>)>>,
 }
 
@@ -239,9 +259,24 @@ impl Overloads {
         (self.watched_until_ns).fetch_max(load.watched_until_ns.load(Relaxed), Relaxed);
     }
 
+    /// Records the timeout of a call that is sent. Returns whether any node is watched.
     #[inline]
-    pub(crate) fn is_any_watched(&self, now_ns: impl FnOnce() -> u64) -> bool {
-        lasts(&self.watched_until_ns, now_ns).is_some()
+    pub(crate) fn begin_call(&self, within: Duration, now_ns: impl FnOnce() -> u64) -> bool {
+        let was_watched = self.watched_until_ns.load(Relaxed) > 0;
+        let is_watched = was_watched && lasts(&self.watched_until_ns, now_ns).is_some();
+        if was_watched && !is_watched {
+            self.timeouts.0.store(0, Relaxed);
+        }
+        self.timeouts.add(within);
+        is_watched
+    }
+
+    pub(crate) fn demand(&self, bytes: u64, within: Duration) -> Demand {
+        Demand {
+            bytes,
+            within,
+            is_shortened: self.timeouts.is_shortened(within),
+        }
     }
 
     /// Whether [`Overloads::sheds_at`] has to be asked.

@@ -66,6 +66,7 @@ impl Scene<'_> {
         let every_ns = (work_ns as f64 / self.kinds.len() as f64 / self.load) as u64;
         let mut outcomes = vec![Outcome::default(); self.kinds.len()];
         let (load, mut free_ns, mut now) = (Load::default(), START + self.pause_ns, START);
+        let timeouts = Timeouts::default();
         // The end and the number of each call in flight, with its beginning, timeout and entry.
         let mut flying = BinaryHeap::<Reverse<(u64, u64, [u64; 2], Entry)>>::new();
         for number in 0..Self::LENGTH_NS / every_ns {
@@ -98,7 +99,12 @@ impl Scene<'_> {
             let queued_ns = (now - due_ns) * u64::from(!self.is_whole);
             let within_ns = kind.deadline_ns.saturating_sub(queued_ns);
             let (bytes, within) = (kind.bytes, Duration::from_nanos(within_ns));
-            if within.is_zero() || load.is_full(now, Demand { bytes, within }) {
+            let demand = Demand {
+                bytes,
+                within,
+                is_shortened: timeouts.is_shortened(within),
+            };
+            if within.is_zero() || load.is_full(now, demand) {
                 outcomes[at].refused += 1;
                 continue;
             }
@@ -106,7 +112,8 @@ impl Scene<'_> {
             let has_expired = free_ns.max(now) > now + within_ns;
             free_ns = free_ns.max(now) + kind.work_ns / (1 + u64::from(has_expired));
             let end_ns = (free_ns + (self.delay_ns)(number)).min(now + within_ns);
-            let entry = load.enter(Demand { bytes, within });
+            let entry = load.enter(demand);
+            timeouts.add(within);
             flying.push(Reverse((end_ns, number, [now, within_ns], entry)));
         }
         outcomes
@@ -203,9 +210,24 @@ fn a_distant_node_with_some_late_calls_is_not_shed_for_long_after_a_pause() {
     );
 }
 
+#[test]
+fn pauses_do_not_make_the_gate_refuse_calls_with_their_whole_timeout() {
+    let deadline_ns = 5 * MS;
+    let scene = Scene {
+        kinds: &[Kind {
+            deadline_ns,
+            ..SMALL
+        }],
+        delay_ns: |number| 500 * US + 10 * MS * u64::from(mix64(number).is_multiple_of(200)),
+        ..RANKING
+    };
+    scene.holds();
+}
+
 const HURRIED: Demand = Demand {
     bytes: 1000,
     within: Duration::from_millis(4),
+    is_shortened: false,
 };
 
 /// Sends so many calls at once, and returns them as they are after `took_ms`.
@@ -250,4 +272,19 @@ fn an_idle_node_is_probed_and_one_timely_probe_shows_its_recovery() {
     assert!(node.is_full(START + MS, HURRIED) && !node.is_full(START + 2 * MS, HURRIED));
     node.answered(START + 3 * MS, calls(&node, 1, 1)[0]);
     assert!(!node.is_full(START + 3 * MS, HURRIED));
+}
+
+#[test]
+fn a_size_that_is_always_refused_is_tried_again_while_others_keep_the_node_busy() {
+    let (node, bytes) = (slow_node(true), 1 << 20);
+    let other = Ended {
+        bytes,
+        entry: Some(node.enter(Demand { bytes, ..HURRIED })),
+        took: Duration::from_millis(1),
+    };
+    let answers = (0..2000).position(|_| {
+        node.answered(START, other);
+        !node.is_full(START, HURRIED)
+    });
+    assert!(answers.is_some_and(|count| count > 100), "{answers:?}");
 }

@@ -17,7 +17,6 @@ use crate::error::ClientError;
 use crate::limits::REFUSALS_PER_YIELD;
 use crate::many::Keys;
 use crate::options::PullOptions;
-use crate::overload::Demand;
 use crate::router::NodeRoute;
 use crate::table::Table;
 
@@ -64,23 +63,26 @@ pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), R
     let Some(now_ns) = cluster.overloads.sheds_at(now_ns) else {
         return Ok(());
     };
-    let (mut bytes, mut within) = (0, Duration::MAX);
+    let (mut bytes, mut within, mut known) = (0, Duration::MAX, std::ptr::null());
     for (table, keys, options) in pulls.clone() {
+        // The tables of a call usually share their options.
+        if std::mem::replace(&mut known, options) != options {
+            within = within.min(options.deadline.unwrap_or(cluster.config.deadline));
+        }
         let puller = table.puller();
-        let may_be_in_place = || table.frame_options(options).may_be_in_place();
         if options.missing == Missing::Init
-            || puller.mapped.was_mapped() && may_be_in_place()
+            || puller.mapped.was_mapped() && table.frame_options(options).may_be_in_place()
             || !std::ptr::eq(&*puller.cluster, cluster)
         {
             return Ok(());
         }
         bytes += puller.bytes_of(keys.len());
-        within = within.min(options.deadline.unwrap_or(cluster.config.deadline));
     }
+    let demand = cluster.overloads.demand(bytes, within);
     let shedding = cluster.overloads.shedding.load();
     let is_full = |node: &NodeRoute| {
         let own = shedding.iter().find(|(own, _)| own.is_process_of(node));
-        own.is_some_and(|(_, load)| load.is_full(now_ns, Demand { bytes, within }))
+        own.is_some_and(|(_, load)| load.is_full(now_ns, demand))
     };
     if !shedding.iter().any(|(node, _)| is_full(node)) {
         return Ok(());

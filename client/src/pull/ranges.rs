@@ -70,6 +70,9 @@ impl PullArgs<'_> {
 
     /// The outcome that the whole pull would have had, from those of [`PullArgs::split`].
     pub(crate) fn join(&self, outcomes: Vec<(usize, Outcome)>) -> Outcome {
+        if (outcomes.iter()).any(|(_, own)| own.as_ref().is_err_and(ClientError::is_interrupt)) {
+            return Err(ClientError::Interrupted);
+        }
         let mut unserved: Option<Unavailable> = None;
         for (first, outcome) in outcomes {
             let mut own = match outcome {

@@ -57,6 +57,8 @@ pub struct Table {
     hold: Option<Arc<()>>,
     /// The reset of the import or restore that pushes through this handle.
     pub(crate) fence: Option<u64>,
+    /// Whether its pulls are steps of a call that the gate has let through, or never refuses.
+    is_admitted: bool,
 }
 
 #[mneme_macros::blocking]
@@ -73,6 +75,7 @@ impl Table {
             max_staleness_ms,
             hold: None,
             fence: None,
+            is_admitted: false,
         }
     }
 
@@ -116,6 +119,15 @@ impl Table {
     pub fn max_staleness(&self) -> Option<Duration> {
         self.max_staleness_ms
             .map(|ms| Duration::from_millis(ms.get().into()))
+    }
+
+    /// A handle whose pulls an overload does not refuse.
+    pub(crate) fn admitted(self) -> Self {
+        let is_admitted = true;
+        Self {
+            is_admitted,
+            ..self
+        }
     }
 
     /// Reports the table as in use for as long as this handle or a clone of it exists.
@@ -209,8 +221,8 @@ impl Table {
     }
 
     /// Pulls the rows of `keys` into `out`, in request order, and returns one status per key. A
-    /// repeated key fills every position and travels once. `out` takes `row_bytes` per key (see
-    /// [`PullOptions::with_state`]); `keys` may be empty.
+    /// repeated key fills every position. It travels once, or once for each thread of a large pull.
+    /// `out` takes `row_bytes` per key (see [`PullOptions::with_state`]); `keys` may be empty.
     ///
     /// A node that does not answer is retried, with back-off, until the deadline.
     ///
@@ -255,7 +267,7 @@ impl Table {
 
     #[inline(always)]
     pub(crate) fn admit(&self, keys: &[u64], options: &PullOptions) -> Result<(), Refused> {
-        if self.is_shedding() {
+        if self.is_shedding() && !self.is_admitted {
             admit(std::iter::once((self, keys.into(), options)))?;
         }
         Ok(())

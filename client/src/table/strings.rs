@@ -90,7 +90,7 @@ impl Table {
             deadline: left(),
             ..*options
         };
-        let current = self.without_staleness();
+        let current = self.without_staleness().admitted();
         let statuses = current.pull(keys, out, &plain()).await?;
         let absent = (0..ids.len()).filter(|at| statuses[*at] != Status::Found);
         let absent: Vec<&str> = absent.map(|at| ids[at].as_ref()).collect();

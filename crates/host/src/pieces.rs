@@ -15,6 +15,9 @@ use crate::sync::lock;
 /// The variable of the environment that sets the number of threads.
 pub const THREADS_VARIABLE: &str = "MNEME_CALL_THREADS";
 
+/// The name of a thread that lasts only for one call.
+pub const HELPER_NAME: &str = "mneme-helper";
+
 /// The threads by default, if there are as many cores. Several ranks usually share a host.
 const THREADS_MAX: usize = 8;
 
@@ -77,7 +80,7 @@ pub fn share<T>(bytes: usize, pieces: impl Iterator<Item = T> + Send, work: impl
 pub struct Helpers(usize);
 
 impl Helpers {
-    /// As many as are free and pay for work on so many `bytes`, in at most so many `pieces`.
+    /// Takes the free helpers that are worth starting for so many `bytes` and `pieces`.
     #[must_use]
     pub fn take(bytes: usize, pieces: usize) -> Self {
         let wanted = (bytes / THREAD_BYTES).min(pieces).saturating_sub(1) as u64;
@@ -104,7 +107,7 @@ impl Helpers {
     pub fn run(self, help: &(dyn Fn() + Sync), own: &mut dyn FnMut()) {
         scope(|threads| {
             for _ in 0..self.0 {
-                let helper = Builder::new().name("mneme-helper".into());
+                let helper = Builder::new().name(HELPER_NAME.into());
                 let _ = helper.spawn_scoped(threads, help);
             }
             own();

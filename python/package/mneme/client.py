@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeVar
 
-from mneme import _mneme, files, green, many, notices, shutdown, versions, views, words
+from mneme import _mneme, deferred, files, green, many, notices, shutdown, versions, views, words
 from mneme.bundles import Bundles
 from mneme.caches import Caches
 from mneme.calls import Call, Pushes, not_confirmed, outcome, raise_first
@@ -257,7 +257,7 @@ class Client(Bundles, Caches):
     def _push_all(
         self, tables: Iterable[Target], pushes: list[Any], deadline: float | None
     ) -> dict[Target, _mneme.Pushed]:
-        names = [many.name(own[0]) for own in pushes]
+        names = [deferred.name(own[0]) for own in pushes]
         deadline = self._pushes.deferred.wait(self._link, names, deadline)
         return many.collect(tables, _mneme.push_many(self._link, pushes, deadline))
 
@@ -275,7 +275,7 @@ class Client(Bundles, Caches):
         The arrays are copied first: they may be changed at once. It waits for room as
         `Table.push_async` does.
         """
-        wanted = many.with_handles(self, many.pushes(pushes, mode, step, lr))
+        wanted = many.pushes(pushes, mode, step, lr)
         return many.Calls(pushes, self._begin_pushes(wanted, deadline))
 
     def _begin_pushes(
@@ -283,12 +283,12 @@ class Client(Bundles, Caches):
     ) -> Sequence[Call[_mneme.Pushed]]:
         """The calls of background pushes, which `flush` waits for."""
         for table, *_ in pushes:
-            self._pushes.wait_for_room(table.name)
+            self._pushes.wait_for_room(deferred.name(table))
         shutdown.watch()
         jobs = self._pushes.deferred.begin(self._link, pushes, deadline, shutdown.handles_sigterm)
         calls: list[Call[_mneme.Pushed]] = [Call(job) for job in jobs]
         for (table, *_), call in zip(pushes, calls):
-            self._pushes.add(table.name, call)
+            self._pushes.add(deferred.name(table), call)
         return calls
 
     def create_table(

@@ -40,22 +40,19 @@ class DeferredCall:
         #: The pushes' jobs, or why none has begun.
         self.begun: Future[list[_mneme.Job] | Exception] = Future()
 
-    def begin(self, opened: dict[str, tuple[float, Any]]) -> None:
-        """`opened` has the tables that earlier calls have named, and when they were asked for."""
+    def begin(self, asked: dict[str, float]) -> None:
+        """`asked` says when earlier calls have asked the catalogue which table a name means."""
         pushes, self.pushes, now = self.pushes, [], time.monotonic()
         if now >= self.until:
             self.begun.cancel()
         if not self.begun.set_running_or_notify_cancel():
             return
-        for at, (table, *arguments) in enumerate(pushes):
-            if table._is_name:
-                asked_at, earlier = opened.get(table.name, (0.0, table))
-                if asked_at > self.called_at and earlier._is_open():
-                    pushes[at] = (earlier, *arguments)
-                else:
-                    opened[table.name] = now, table
+        names = [table for table, *_ in pushes if isinstance(table, str)]
+        are_current = all(asked.get(own, 0.0) > self.called_at for own in names)
         try:
-            self.begun.set_result(_mneme.begin_pushes(self.link, pushes, self.until - now))
+            jobs = _mneme.begin_pushes(self.link, pushes, self.until - now, are_current)
+            asked.update({} if are_current else dict.fromkeys(names, now))
+            self.begun.set_result(jobs)
         except Exception as error:
             self.begun.set_result(error)
 
@@ -83,7 +80,7 @@ class DeferredJob:
     """Stands for the job of one push of a deferred call."""
 
     def __init__(self, call: DeferredCall, at: int) -> None:
-        self._call, self._at, self._table = call, at, call.pushes[at][0].name
+        self._call, self._at, self._table = call, at, name(call.pushes[at][0])
         self.bytes = _bytes(call.pushes[at][1:3])
 
     def _job(self) -> _mneme.Job | Exception | None:
@@ -157,8 +154,9 @@ class Deferred:
         must_begin: Callable[[], bool],
     ) -> Sequence[_mneme.Job | DeferredJob]:
         """Begins a call's pushes now, unless that would hold up an event loop and they may wait."""
-        names = [push[0].name for push in pushes]
-        is_ready = all(push[0]._is_open() for push in pushes) and not self._before(names)
+        names = [name(push[0]) for push in pushes]
+        are_open = all(not isinstance(push[0], str) and push[0]._is_open() for push in pushes)
+        is_ready = are_open and not self._before(names)
         is_now = is_ready or asyncio._get_running_loop() is None or must_begin()
         if is_now or not (queue := self._start()):
             return _mneme.begin_pushes(link, list(pushes), self.wait(link, names, deadline))
@@ -198,17 +196,22 @@ class Deferred:
 
 
 def _begin_all(queue: SimpleQueue[DeferredCall | None]) -> None:
-    opened: dict[str, tuple[float, Any]] = {}
+    asked: dict[str, float] = {}
     while call := queue.get():
-        call.begin(opened)
+        call.begin(asked)
         del call
         if queue.empty():
-            opened.clear()
+            asked.clear()
 
 
 def _not_sent(table: str, seconds: float) -> DeadlineError:
     why = f"no answer from the catalogue within {seconds:g} s"
     return DeadlineError(f"nothing was sent to table '{table}': {why}")._with(table=table)
+
+
+def name(table: Any) -> str:
+    """The name of a table that is given by a handle or by its name."""
+    return table if isinstance(table, str) else str(table.name)
 
 
 def without_tenants(names: Iterable[str]) -> set[str]:

@@ -166,6 +166,10 @@ class DeadlineError(UnavailableError, TimeoutError):
         names = (getattr(table, "name", table) for table in self._refused[1:])
         return [DeadlineError(*self.args)._with(table=name) for name in names]
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A handle would take its client's configuration along.
+        return type(self), self.args, {"others": self.others, **vars(self), "_refused": ()}
+
 
 class PushError(MnemeError):
     """A push that was not applied as a whole. `not_applied` and `in_doubt` have the keys, and

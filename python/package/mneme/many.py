@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from mneme.calls import Call, outcome, raise_first
+from mneme.deferred import name
 from mneme.errors import InvalidError
 from mneme.table import Table
-
-if TYPE_CHECKING:
-    from mneme.client import Client
 
 T = TypeVar("T")
 
@@ -60,25 +58,10 @@ def pushes(
     return [(table, *pair, *own) for (table, pair), own in zip(given.items(), options)]
 
 
-def name(table: Table | str) -> str:
-    return table if isinstance(table, str) else table.name
-
-
-def with_handles(client: Client, pushes: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-    """Puts a handle that is not open yet in place of each name, for a push that may be deferred."""
-    return [(_named(client, own) if isinstance(own, str) else own, *rest) for own, *rest in pushes]
-
-
 def _mapping(given: Mapping[Target, Any]) -> Mapping[Target, Any]:
     if not isinstance(given, Mapping):
         raise TypeError(f"{type(given).__name__} is not a dict with an entry for each table")
     return given
-
-
-def _named(client: Client, name: str) -> Table:
-    table = Table(client, name, False)
-    table._is_name = True
-    return table
 
 
 def _each(name: str, option: Any, tables: Mapping[Any, Any], default: Any) -> list[Any]:

@@ -80,8 +80,6 @@ class Table(_mneme.Table):
     _client: Client
     _current: Table | None = None
     _is_of_bundle = False
-    #: Whether it stands for a name in one call.
-    _is_name = False
 
     def __new__(
         cls,

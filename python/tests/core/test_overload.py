@@ -47,6 +47,7 @@ def test_each_table_of_a_refused_call_has_an_error(client, tables, way):
     error = refusal(call)
     assert [own.table for own in (error, *error.others)] == [own.name for own in tables]
     assert all(type(own) is mneme.DeadlineError and not own.others for own in error.others)
+    assert b"Table" not in pickle.dumps(error)
     failures = [client.stats()["tables"][own.name]["pulls"]["failures"] for own in tables]
     assert len(set(failures)) == 1
 
@@ -54,3 +55,14 @@ def test_each_table_of_a_refused_call_has_an_error(client, tables, way):
 def test_a_refused_pull_of_one_table_names_it(tables):
     error = refusal(lambda deadline: tables[0].pull([1], deadline=deadline))
     assert pickle.loads(pickle.dumps(error)).table == tables[0].name and not error.others
+
+
+def test_a_pull_that_may_create_string_ids_is_never_refused(client, name):
+    ids = client.create_table(name, dim=1, key_type="string", shards=1)
+    ids.push(["old"], [[1]])
+    refusal(lambda deadline: ids.pull(["old"], deadline=deadline))
+    for _ in range(100):
+        ids.pull(["old"])
+        with pytest.raises(mneme.DeadlineError) as raised:
+            ids.pull(["new"], missing="init", deadline=HOPELESS)
+        assert "is overloaded" not in str(raised.value)

@@ -65,3 +65,16 @@ def test_any_sequences_nest_and_one_string_of_numpy_is_no_array() -> None:
     )
     with pytest.raises(TypeError, match="list of str"):
         mneme.string_keys(np.str_("ab"))
+
+
+def test_tables_that_get_new_ids_in_one_call_share_frames(cluster, name) -> None:
+    options = {"dim": 1, "key_type": "string", "shards": 1, "durability": "memory"}
+    names = [cluster.create_table(f"{name}-{at}", **options).name for at in range(12)]
+    with mneme.connect(cluster.config, path="quic") as client:
+
+        def requests_after(new: str) -> int:
+            client.pull_many(dict.fromkeys(names, (new,)), missing="init")
+            return sum(node["quic_requests"] for node in client.stats()["nodes"].values())
+
+        assert -requests_after("first") + requests_after("second") < len(names) * 3 // 2
+    assert [len(cluster.table(own)) for own in names] == [2] * len(names)

@@ -8,6 +8,7 @@ use parquet::basic::{ConvertedType, LogicalType, Type as Physical};
 use parquet::column::reader::{ColumnReader, get_column_reader};
 use parquet::data_type::{ByteArray, FixedLenByteArray};
 use parquet::schema::types::ColumnDescriptor;
+use zerocopy::IntoBytes;
 
 use super::footer::ParquetFile;
 use super::pages::{CheckedPages, PageLimits};
@@ -272,9 +273,17 @@ impl LeafReader {
         }
     }
 
-    /// Returns the values in a range from `next` as one slice. The leaf must be of type FLOAT.
-    pub fn floats(&self, values: Range<usize>) -> &[f32] {
-        &self.buffers.floats[values]
+    /// The bytes of the values in a range from `next`, if they are floats of so many `bytes`.
+    pub fn floats(&self, values: Range<usize>, bytes: usize) -> Option<&[u8]> {
+        match (&self.column, bytes) {
+            (Some(ColumnReader::FloatColumnReader(_)), 4) => {
+                Some(self.buffers.floats[values].as_bytes())
+            }
+            (Some(ColumnReader::DoubleColumnReader(_)), 8) => {
+                Some(self.buffers.doubles[values].as_bytes())
+            }
+            _ => None,
+        }
     }
 
     fn decode(&mut self, file: &ParquetFile) -> parquet::errors::Result<()> {

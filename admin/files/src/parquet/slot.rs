@@ -87,8 +87,8 @@ impl Slot {
         let values = values.ok_or(Fault::Null)?;
         let scalar = reader.leaf.scalar;
         let end = out.len() + 8 * ROW_BYTES_MAX as usize;
-        if scalar == Scalar::Float && !self.as_double {
-            out.extend_from_slice(zerocopy::IntoBytes::as_bytes(reader.floats(values)));
+        if let Some(floats) = reader.floats(values.clone(), if self.as_double { 8 } else { 4 }) {
+            out.extend_from_slice(floats);
             return Ok(());
         }
         for value in values.map(|at| reader.get(at)) {

@@ -67,12 +67,7 @@ pub async fn together<F: Future>(calls: impl IntoIterator<Item = F>) -> Vec<F::O
     // With many calls, `join_all` may yield before it has polled each. A later push could then
     // overtake the rest.
     poll_fn(|cx| {
-        OPEN.sync_scope(RefCell::default(), || {
-            for call in &mut all {
-                let _ = call.as_mut().poll(cx);
-            }
-            OPEN.with(RefCell::take).into_iter().for_each(Open::spawn);
-        });
+        joining(&mut || all.iter_mut().for_each(|call| _ = call.as_mut().poll(cx)));
         Poll::Ready(())
     })
     .await;
@@ -82,7 +77,26 @@ pub async fn together<F: Future>(calls: impl IntoIterator<Item = F>) -> Vec<F::O
         .collect()
 }
 
-/// Whether this is the first poll of [`together`].
+/// Lets requests share frames in every poll of `calls`. That is for calls of several steps, whose
+/// answers come in one frame.
+pub(crate) async fn in_steps<F: Future>(calls: F) -> F::Output {
+    let mut calls = pin!(calls);
+    poll_fn(|cx| {
+        let mut polled = Poll::Pending;
+        joining(&mut || polled = calls.as_mut().poll(cx));
+        polled
+    })
+    .await
+}
+
+fn joining(poll: &mut dyn FnMut()) {
+    OPEN.sync_scope(RefCell::default(), || {
+        poll();
+        OPEN.with(RefCell::take).into_iter().for_each(Open::spawn);
+    });
+}
+
+/// Whether this is the first poll of [`together`], or any of [`in_steps`].
 pub(crate) fn is_joining() -> bool {
     OPEN.try_with(|_| ()).is_ok()
 }

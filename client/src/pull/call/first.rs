@@ -55,7 +55,6 @@ impl Call<'_, '_> {
             return;
         };
         cluster.budget.earn_for(self.tables.len());
-        self.is_watched = cluster.overloads.is_any_watched(now_ns);
         let size = |own: &Slot<'_>| size_of_val(own.args.keys) + own.args.out.rows.len();
         self.bytes = self.tables.iter().map(size).sum();
         let mut clock_ns = None;
@@ -86,6 +85,7 @@ impl Call<'_, '_> {
                 self.start_machine(table);
             }
         }
+        self.is_watched = cluster.overloads.begin_call(self.within, now_ns);
         self.review_by(self.begun + self.within);
     }
 

@@ -7,17 +7,19 @@ use super::Call;
 use super::requests::Request;
 use crate::clock::now_ns;
 use crate::limits::OVERLOAD_PROBED_AFTER;
-use crate::overload::{Demand, Ended};
+use crate::overload::Ended;
 
 impl Call<'_, '_> {
-    /// Counts the call as in flight at a request's node. Returns whether no other call is, in
-    /// which case it shares no frame: if all pulls expired while they waited for a shared one, the
-    /// node would seem silent.
+    /// Counts the call as in flight at a request's node. Returns whether it is alone there.
+    ///
+    /// Such a call must share no frame. If all pulls expired while they waited for a shared one,
+    /// the node would seem silent.
     #[cold]
     pub(super) fn enter(&mut self, request: &Request) -> bool {
-        let (bytes, within) = (self.load_bytes(), self.within);
+        let overloads = &self.tables[0].args.puller.cluster.overloads;
+        let demand = overloads.demand(self.load_bytes(), self.within);
         let node = &mut self.work.nodes[request.node];
-        let enter = || node.target.to.load.enter(Demand { bytes, within });
+        let enter = || node.target.to.load.enter(demand);
         node.entry.get_or_insert_with(enter).ahead == 0
     }
 

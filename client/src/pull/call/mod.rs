@@ -53,6 +53,8 @@ pub(crate) struct Call<'c, 'a> {
     /// The index of the node that was used last. The next frame is usually for it or the next one.
     latest: usize,
     has_queued: bool,
+    /// Whether its first requests have left. Only those join the frames of the caller's other calls.
+    has_sent: bool,
     driven_by: DrivenBy,
     begun: Instant,
     /// When the first attempt last served a table; `None` once all served tables are counted.
@@ -216,6 +218,7 @@ impl<'c, 'a> Call<'c, 'a> {
             bytes: 0,
             latest: 0,
             has_queued: false,
+            has_sent: false,
             driven_by,
             begun: clock::now(),
             served_at: None,

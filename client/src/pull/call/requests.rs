@@ -254,6 +254,7 @@ impl Call<'_, '_> {
                 self.work.sent.push(request);
             }
         }
+        self.has_sent = true;
     }
 
     #[inline]
@@ -294,7 +295,7 @@ impl Call<'_, '_> {
         let pulls = &mut request.flight.requests;
         pulls.deadline = Some(deadline);
         let is_task = self.driven_by == DrivenBy::Task;
-        if is_task && may_join(to, *path, pulls.bytes) {
+        if is_task && !self.has_sent && may_join(to, *path, pulls.bytes) {
             request.way = Way::Shared(join(to, *path, pulls, cx.waker()));
             return;
         }

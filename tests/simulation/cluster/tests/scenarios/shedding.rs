@@ -1,7 +1,7 @@
 //! Pulls that fail at once because their node answers too slowly, and calls that never do.
 
 use futures::future::join_all;
-use mneme_client::{Client, ClientSettings, Missing, PathChoice, TablePull};
+use mneme_client::{Client, ClientSettings, Missing, PathChoice, PullOptions, TablePull};
 use tokio::time::Instant;
 
 use super::*;
@@ -138,6 +138,15 @@ fn a_call_is_refused_as_a_whole_and_only_if_it_needs_the_slow_node() {
             all.remove(0).map(drop)
         };
         assert!(shed(&table, both).await[2] > STEPS / 2);
+        // Sums with these options make it a call of several steps.
+        let with_sums = async || {
+            let (mut sum, mut row, options) = ([0.0], [0; 4], pull_within(SHORT));
+            let options = PullOptions { with_state: true, ..options };
+            let sums = TablePull::sums(&near, &[0], &[0], &mut sum).options(options);
+            let row = TablePull::new(&table, &[0], &mut row).options(pull_within(SHORT));
+            client.pull_many(vec![sums, row]).await.remove(0).map(drop)
+        };
+        assert!(shed(&table, with_sums).await[2] > STEPS / 2);
         let [_, refused, others] = shed(&table, async || pull_in(&near, SHORT).await).await;
         assert!(refused > STEPS / 2 && others == 0, "{refused}, {others}");
     });
