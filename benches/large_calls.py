@@ -6,10 +6,9 @@ The client and the node share all cores here, because a call's own threads are w
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import resource
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +23,8 @@ from harness import Cluster, Options, alternate, ratio, row, spread, table
 
 DIM, KEYS, TABLES, BAG = 66, 393_216, 24, 24
 Work = Callable[[], Any]
+CALLS: dict[str, Callable[[slice], Any]] = {}
+BY_HAND = ThreadPoolExecutor(2)
 
 
 def connect(options: Options, stack: ExitStack) -> dict[str, mneme.Client]:
@@ -79,32 +80,28 @@ def calls(options: Options, stack: ExitStack) -> dict[str, Callable[[slice], Any
     }
 
 
-def by_hand(options: Options, stack: ExitStack) -> None:
-    """Prints the times of calls whose keys are cut in two, for two threads."""
-    threads = stack.enter_context(ThreadPoolExecutor(2))
+def call_ms(name: str, threads: int) -> float:
+    """The time of a call whose keys are cut by hand for so many threads."""
+    if threads == 1:
+        return 1e3 * harness.timed(CALLS[name], slice(None))
     halves = slice(KEYS // 2), slice(KEYS // 2, None)
-    for call in calls(options, stack).values():
-        works: dict[str, Work] = {
-            "whole": partial(call, slice(None)),
-            "halves": partial(lambda own: list(threads.map(own, halves)), call),
-        }
-        found = compare(options, works, time.perf_counter)
-        print(*found["whole"], *found["halves"])
+    return 1e3 * harness.timed(lambda: list(BY_HAND.map(CALLS[name], halves)))
 
 
 def cores(options: Options, stack: ExitStack) -> None:
-    """The other figures come from a process whose calls have one thread."""
-    line = f"{__file__} --only by_hand --mib {options.mib} --rounds {options.rounds} --mneme"
-    os.sched_setaffinity(0, harness.CORES)
-    printed = subprocess.check_output(
-        [sys.executable, *line.split(), options.mneme], env=os.environ | {"MNEME_CALL_THREADS": "1"}
-    )
-    heads = "one call", "with one thread", "two threads by hand", "one call / by hand"
-    table(f"ms for {KEYS:,} rows of {4 * DIM} B, {options.mib} MiB", *heads)
-    for (name, call), other in zip(calls(options, stack).items(), printed.splitlines()):
-        own = compare(options, {name: partial(call, slice(None))}, time.perf_counter)[name]
-        alone, halves = np.array(other.split(), float).reshape(2, -1)
-        row(name, *(spread(ms, 1) for ms in (own, alone, halves)), ratio(own, halves))
+    """The figures without helpers come from a forked process."""
+    CALLS.update(calls(options, stack))
+    forks = multiprocessing.get_context("fork")
+    alone = stack.enter_context(forks.Pool(1, os.putenv, ("MNEME_CALL_THREADS", "1")))
+
+    def ms(threads: int, name: str) -> float:
+        return alone.apply(call_ms, (name, threads)) if threads else call_ms(name, 1)
+
+    heads = "one call", "without helpers", "two threads by hand", "one call / by hand"
+    table(f"ms for {KEYS:,} rows of {4 * DIM} B, from {options.mib} MiB", *heads)
+    for name in CALLS:
+        found = alternate(options.rounds, (0, 1, 2), ms, name, warm=3)
+        row(name, *(spread(own, 1) for own in found.values()), ratio(found[0], found[2]))
 
 
 def background(options: Options, stack: ExitStack) -> None:
@@ -149,5 +146,5 @@ def background(options: Options, stack: ExitStack) -> None:
 
 
 if __name__ == "__main__":
-    parser = harness.parser(__doc__, mib=1024, rounds=9)
-    harness.main(parser, cores, background, by_hand)
+    parser = harness.parser(__doc__, mib=1024, rounds=15)
+    harness.main(parser, cores, background)

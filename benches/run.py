@@ -121,9 +121,8 @@ quantized: torch
 disk: memory_cgroups fio rocksdict
     benches/disk.py {|--mib 1024 --rounds 1 --seconds 1}
 large-calls: namespace 8GiB numpy
-    scripts/at_mtu 9000 benches/large_calls.py --only cores --mib {1024|64 --rounds 1}
+    scripts/at_mtu 9000 benches/large_calls.py {|--mib 64 --rounds 1}
     scripts/at_mtu 9000 benches/large_calls.py --only cores --mib {128|16 --rounds 1}
-    scripts/at_mtu 9000 benches/large_calls.py --only background {|--rounds 1}
 engine: 6GiB
     peers --only engine {--rounds 3|--rounds 1 --rows 100000 --seconds 0.2}
 threads:
