@@ -57,7 +57,7 @@ extern "C" {
 #define MNEME_ERROR_LIMIT 10
 /* A node cannot be reached, or the catalogue has not answered in time. */
 #define MNEME_ERROR_UNAVAILABLE 11
-/* The call's deadline has passed while it waited for a node. */
+/* The call's deadline has passed while it waited for a node, or would have at an overloaded one. */
 #define MNEME_ERROR_DEADLINE 12
 /* A push may have been applied in part. Do not repeat it: see mneme_resume(). */
 #define MNEME_ERROR_PUSH_INCOMPLETE 13
@@ -281,8 +281,8 @@ typedef struct mneme_table_pull {
 } mneme_table_pull;
 
 /* Pulls from several tables of one client, whose requests to a node travel together. A pull that
- * fails does not fail the others. Returns the first error. `codes` is NULL, or takes each
- * result. */
+ * fails does not fail the others, but an overload refuses all of them or none. Returns the first
+ * error. `codes` is NULL, or takes each result. */
 int mneme_pull_many(const mneme_table_pull *pulls, size_t count, int *codes);
 
 /* ---- Pulls in the background ----------------------------------------------------------------- */
