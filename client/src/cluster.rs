@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, join_all};
-use mneme_host::clock;
 use mneme_host::sync::lock;
+use mneme_host::{clock, pieces};
 use mneme_net::catalogue::MapFetcher;
 use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
@@ -21,7 +21,7 @@ use tokio::time::timeout_at;
 
 use crate::call_log::CallLog;
 use crate::clock::halfway;
-use crate::config::{ClientConfig, TENANT_DEFAULT};
+use crate::config::{ClientConfig, ConfigError, TENANT_DEFAULT};
 use crate::counts::{ClientCounts, JointCounts, TableCounts};
 use crate::error::ClientError;
 use crate::limits::{HEDGE_SHARE, LAST_WORD, LINKS_CLOSED_WITHIN};
@@ -71,6 +71,7 @@ impl ClusterLinks {
     /// [`ClientError::Config`], [`ClientError::Identity`], [`ClientError::Socket`].
     pub(crate) fn new(settings: ClientSettings) -> Result<Self, ClientError> {
         settings.validate()?;
+        pieces::threads().map_err(|why| ConfigError::value(pieces::THREADS_VARIABLE, why))?;
         let mut config = settings.config.clone();
         let identity = Identity::load(&config.identity)?;
         if config.tenant == TENANT_DEFAULT {

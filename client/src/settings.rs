@@ -12,7 +12,6 @@ use mneme_proto::limits::MAX_STALENESS;
 use crate::config::{self, ClientConfig, ConfigError, Span};
 use crate::limits::SLOW_AFTER_DEFAULT;
 use crate::options::PushOptions;
-use mneme_host::pieces;
 
 /// All settings of a client, for [`crate::Client::connect_with_settings`]. In TOML they are the
 /// keys of [`ClientConfig`] and these, with their defaults:
@@ -146,7 +145,6 @@ impl ClientSettings {
         self.config.validate()?;
         check_staleness(self.max_staleness)
             .map_err(|why| ConfigError::value("max_staleness", why))?;
-        pieces::threads().map_err(|why| ConfigError::value(pieces::THREADS_VARIABLE, why))?;
         let bytes = self.cache_bytes;
         if bytes > 0
             && let Some(memory) = host_memory_bytes().filter(|memory| bytes > *memory)

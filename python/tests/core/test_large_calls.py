@@ -166,4 +166,5 @@ def test_the_number_of_threads_is_checked(cluster):
         os.environ["MNEME_CALL_THREADS"] = "all"
         mneme.connect()
     """
-    assert "MNEME_CALL_THREADS: 'all' is not a number from 1 to 255" in run(cluster, program).err
+    line = "ConfigError: MNEME_CALL_THREADS: 'all' is not a number from 1 to 255"
+    assert line in run(cluster, program).err

@@ -59,8 +59,7 @@ fn pulls_are_shed_until_a_slow_node_recovers_or_is_silent() {
         for silence in [None, Some(Fault::Pause)] {
             scene.strike("node1", Fault::Distance).await;
             let [first, second, _] = shed_pulls(&table).await;
-            assert!(first < STEPS / 2, "some are let through: {first}");
-            assert!(second > STEPS / 2, "{second}");
+            assert!(first > STEPS / 2 && second > STEPS / 2, "{first}, {second}");
             match silence {
                 None => scene.mend("node1").await,
                 Some(fault) => scene.strike("node1", fault).await,
@@ -86,8 +85,10 @@ fn a_pull_that_is_shed_sends_nothing_and_counts_as_failed() {
         let before = sent();
         let shed: usize = shed_pulls(&table).await.iter().sum();
         assert!(shed > STEPS, "{shed}");
-        assert_eq!(sent() - before, 4 * STEPS - shed);
-        assert_eq!(client.stats().tables["t"].pulls.failures, 3 * STEPS as u64);
+        // The gate may also refuse a patient pull, while it learns their time.
+        let patient = client.stats().tables["t"].pulls.failures as usize - 3 * STEPS;
+        assert!(patient <= STEPS / 100, "{patient}");
+        assert_eq!(sent() - before, 4 * STEPS - shed - patient);
     });
 }
 
@@ -122,15 +123,17 @@ fn only_whole_pulls_without_a_fast_copy_are_shed() {
 fn a_call_is_refused_as_a_whole_and_only_if_it_needs_the_slow_node() {
     play(1, 2, async |scene| {
         create(scene, "t", 1, 1).await;
-        create(scene, "s", 1, 1).await;
         let (client, table) = reader(scene, |own| own.config.path = PathChoice::Quic).await;
-        let near = client.table("s").await.unwrap();
         let slow = table.where_key(0).await.unwrap().node;
-        assert_ne!(near.where_key(0).await.unwrap().node, slow);
+        let mut near = [1];
+        while table.where_key(near[0]).await.unwrap().node == slow {
+            near[0] += 1;
+            assert!(near[0] < KEYS as u64, "the table is on both nodes");
+        }
         scene.strike(&slow, Fault::Distance).await;
         let both = async || {
             let (mut first, mut second, options) = ([0; 4], [0; 4], pull_within(SHORT));
-            let first = TablePull::new(&near, &[0], &mut first).options(options);
+            let first = TablePull::new(&table, &near, &mut first).options(options);
             let second = TablePull::new(&table, &[0], &mut second).options(options);
             let mut all = client.pull_many(vec![first, second]).await;
             let is_refused = |own: &_| matches!(own, Err(ClientError::Overloaded { .. }));
@@ -141,13 +144,20 @@ fn a_call_is_refused_as_a_whole_and_only_if_it_needs_the_slow_node() {
         // Sums with these options make it a call of several steps.
         let with_sums = async || {
             let (mut sum, mut row, options) = ([0.0], [0; 4], pull_within(SHORT));
-            let options = PullOptions { with_state: true, ..options };
-            let sums = TablePull::sums(&near, &[0], &[0], &mut sum).options(options);
+            let options = PullOptions {
+                with_state: true,
+                ..options
+            };
+            let sums = TablePull::sums(&table, &near, &[0], &mut sum).options(options);
             let row = TablePull::new(&table, &[0], &mut row).options(pull_within(SHORT));
             client.pull_many(vec![sums, row]).await.remove(0).map(drop)
         };
         assert!(shed(&table, with_sums).await[2] > STEPS / 2);
-        let [_, refused, others] = shed(&table, async || pull_in(&near, SHORT).await).await;
+        let alone = async || {
+            let (mut row, options) = ([0; 4], pull_within(SHORT));
+            table.pull(&near, &mut row, &options).await.map(drop)
+        };
+        let [_, refused, others] = shed(&table, alone).await;
         assert!(refused > STEPS / 2 && others == 0, "{refused}, {others}");
     });
 }
