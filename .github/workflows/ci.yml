@@ -24,6 +24,8 @@ jobs:
         include:
           - runner: ubuntu-24.04
             command: .ci/run
+          - runner: ubuntu-24.04
+            command: make test-simulation
           # Only a real Arm processor shows the faults of weak memory ordering.
           - runner: ubuntu-24.04-arm
             command: make test test-long

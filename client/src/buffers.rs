@@ -7,7 +7,9 @@ use std::sync::Mutex;
 use memmap2::{Advice, MmapMut};
 
 use crate::error::ClientError;
-use crate::limits::{BUFFER_KEPT_FROM_BYTES, BUFFER_MAPPED_FROM_BYTES, BUFFERS_KEPT_BYTES};
+use crate::limits::{
+    BUFFER_KEPT_FROM_BYTES, BUFFER_MAPPED_FROM_BYTES, BUFFERS_KEPT, BUFFERS_KEPT_BYTES,
+};
 
 /// The idle buffers of the process, the oldest first. Nothing waits for this lock, since a fork may
 /// have left it locked.
@@ -78,7 +80,7 @@ impl Idle {
     fn keep(&mut self, memory: Memory) {
         self.bytes += memory.bytes().len();
         self.all.push(memory);
-        while self.bytes > BUFFERS_KEPT_BYTES {
+        while self.bytes > BUFFERS_KEPT_BYTES || self.all.len() > BUFFERS_KEPT {
             self.bytes -= self.all.remove(0).bytes().len();
         }
     }
@@ -166,6 +168,8 @@ mod tests {
         let mut idle = Idle::new();
         (0..9).for_each(|_| idle.keep(Memory::new(BUFFERS_KEPT_BYTES / 4).unwrap()));
         assert_eq!(idle.all.len(), 3);
+        (0..2 * BUFFERS_KEPT).for_each(|_| idle.keep(Memory::new(1).unwrap()));
+        assert_eq!(idle.all.len(), BUFFERS_KEPT);
     }
 
     #[test]

@@ -407,8 +407,11 @@ pub const NEWER_VERSION_WAIT: Duration = Duration::from_millis(500);
 /// An idle dispatcher keeps at most this many cells for parts. A push needs two for each part.
 pub(crate) const PART_CELLS_KEPT: usize = 1 << 11;
 
-/// Buffers for rows are used again from this size on. An allocator keeps smaller ones itself.
-pub(crate) const BUFFER_KEPT_FROM_BYTES: usize = 32 << 10;
+/// Buffers for rows are used again from this size on. Smaller ones are cheap to fill with zeros.
+pub(crate) const BUFFER_KEPT_FROM_BYTES: usize = 2 << 10;
+
+/// The most idle buffers. Each large call searches them.
+pub(crate) const BUFFERS_KEPT: usize = 256;
 
 /// From this size on, a buffer for rows is a mapping of its own, with huge pages.
 pub(crate) const BUFFER_MAPPED_FROM_BYTES: usize = 2 << 20;
