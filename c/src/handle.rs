@@ -135,8 +135,9 @@ pub unsafe fn get_inherited<'a, T>(name: &str, handle: *const Handle<T>) -> Resu
 /// As [`get`].
 #[inline(always)]
 pub unsafe fn get_if_own<'a, T>(handle: *const Handle<T>) -> Option<&'a T> {
-    // SAFETY: it is aligned, and the caller guarantees the rest.
-    let handle = handle.is_aligned().then(|| unsafe { handle.as_ref() })??;
+    let handle = NonNull::new(handle.cast_mut()).filter(|own| own.is_aligned())?;
+    // SAFETY: it is aligned and not null, and the caller guarantees the rest.
+    let handle = unsafe { handle.as_ref() };
     (handle.forks == FORKS.load(Ordering::Relaxed)).then_some(&handle.value)
 }
 
