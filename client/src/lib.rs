@@ -147,9 +147,9 @@ pub use error::{
 #[doc(hidden)]
 pub use interrupt::ignore_interrupts_on_this_thread;
 pub use interrupt::{Interrupt, SharedInterrupt};
-pub use many::{Keys, TablePull, TablePush};
 #[doc(hidden)]
 pub use many::{PullFailure, pull_many, pull_many_into};
+pub use many::{TablePull, TablePush};
 pub use mneme_net::rdma::{DeviceChoice, DeviceMemory, Rdma, RdmaError};
 pub use mneme_net::tcp::TcpMode;
 pub use mneme_net::{CatalogueError, CertError, HostPort, NetError};
@@ -186,7 +186,7 @@ pub use mneme_proto::tenant::{Quota, TenantChange, TenantLimits, TenantStatus, T
 pub use mneme_proto::traffic::TableTraffic;
 pub use node_removal::NodeRemoval;
 pub use options::{
-    ChangeReport, PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport,
+    ChangeReport, Keys, PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport,
     Transport, Values, WhereReport,
 };
 pub use paths::adapter::RdmaStats;
@@ -196,8 +196,6 @@ pub use paths::frames::rdma_test::RdmaPortTest;
 pub use paths::frames::together::together;
 #[doc(hidden)] // the simulation counts leases with it
 pub use paths::lease;
-#[doc(hidden)]
-pub use pull::gate::{Refused, admit};
 #[doc(hidden)]
 pub use pull::in_place::InPlace;
 pub use push::PushOrder;
@@ -210,6 +208,8 @@ pub use settings::{ClientSettings, PushSettings};
 pub use stats::{CallStats, ClientStats, NodeStats, TableStats};
 pub use table::Table;
 pub use table::describe::{ShardReport, TableReport};
+#[doc(hidden)]
+pub use table::gate::{Refused, admit};
 pub use table::missing::MissingShard;
 pub use table::recover::{RecoveredShard, RecoveryReport};
 pub use table::scan::{Partition, Scan, ScanRows};

@@ -292,3 +292,47 @@ pub struct PathReport {
     /// A short reason why the path is or is not chosen. `dearer` means that another is faster.
     pub why: &'static str,
 }
+
+/// The keys of one table in a call.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub enum Keys<'a> {
+    /// Integer keys, or the row ids of a dense table.
+    Numbers(&'a [u64]),
+    /// The ids of a table of [`crate::KeyType::String`].
+    Strings(&'a [String]),
+}
+
+impl Keys<'_> {
+    #[inline]
+    pub(crate) const fn len(self) -> usize {
+        match self {
+            Self::Numbers(keys) => keys.len(),
+            Self::Strings(ids) => ids.len(),
+        }
+    }
+}
+
+impl<'a> From<&'a [u64]> for Keys<'a> {
+    fn from(keys: &'a [u64]) -> Self {
+        Self::Numbers(keys)
+    }
+}
+
+impl<'a> From<&'a Vec<u64>> for Keys<'a> {
+    fn from(keys: &'a Vec<u64>) -> Self {
+        Self::Numbers(keys)
+    }
+}
+
+impl<'a, const N: usize> From<&'a [u64; N]> for Keys<'a> {
+    fn from(keys: &'a [u64; N]) -> Self {
+        Self::Numbers(keys)
+    }
+}
+
+impl<'a> From<&'a [String]> for Keys<'a> {
+    fn from(ids: &'a [String]) -> Self {
+        Self::Strings(ids)
+    }
+}

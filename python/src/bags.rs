@@ -406,7 +406,7 @@ impl Bags {
     }
 
     /// Pools rows as they are stored. `read` gives those of a range of the table's ids in pieces,
-    /// in which padding is empty. It is not for [`Mode::Max`], or for [`Mode::Select`] with padding.
+    /// in which padding is empty. It is not for [`Mode::Max`] or a [`Mode::Select`] with padding.
     pub fn pool_stored(
         &self,
         format: Format<'_>,

@@ -347,7 +347,7 @@ FAULTS = [
     ),
     Fault(
         "shedding-ignores-other-copies",
-        "client/src/pull/gate.rs",
+        "client/src/table/gate.rs",
         "routes.reads_any_copy().then(",
         "(!$ON && routes.reads_any_copy()).then(",
         scenario="only_whole_pulls_without_a_fast_copy",

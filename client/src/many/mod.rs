@@ -16,62 +16,18 @@ use crate::buffers::RowBuffer;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::limits::TABLES_SHARED_FROM_KEYS;
-use crate::options::{PullOptions, PushReport, Values};
+use crate::options::{Keys, PullOptions, PushReport, Values};
 use crate::paths::frames::together::{in_steps, together};
 use crate::pull::Failure;
 use crate::pull::call::{self, Slot};
-use crate::pull::gate::{Refused, admit};
 use crate::pull::widen::Widening;
 use crate::room::check_room;
 use crate::settings::PushSettings;
 use crate::table::Table;
+use crate::table::gate::{Refused, admit};
 use crate::table::strings::with_string_ids;
 pub(crate) use versions::Attempts;
 use versions::all_failed;
-
-/// The keys of one table in a call.
-#[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
-pub enum Keys<'a> {
-    /// Integer keys, or the row ids of a dense table.
-    Numbers(&'a [u64]),
-    /// The ids of a table of [`crate::KeyType::String`].
-    Strings(&'a [String]),
-}
-
-impl Keys<'_> {
-    #[inline]
-    pub(crate) const fn len(self) -> usize {
-        match self {
-            Self::Numbers(keys) => keys.len(),
-            Self::Strings(ids) => ids.len(),
-        }
-    }
-}
-
-impl<'a> From<&'a [u64]> for Keys<'a> {
-    fn from(keys: &'a [u64]) -> Self {
-        Self::Numbers(keys)
-    }
-}
-
-impl<'a> From<&'a Vec<u64>> for Keys<'a> {
-    fn from(keys: &'a Vec<u64>) -> Self {
-        Self::Numbers(keys)
-    }
-}
-
-impl<'a, const N: usize> From<&'a [u64; N]> for Keys<'a> {
-    fn from(keys: &'a [u64; N]) -> Self {
-        Self::Numbers(keys)
-    }
-}
-
-impl<'a> From<&'a [String]> for Keys<'a> {
-    fn from(ids: &'a [String]) -> Self {
-        Self::Strings(ids)
-    }
-}
 
 #[derive(Debug)]
 enum Buffer<'a> {
@@ -251,7 +207,7 @@ impl<'a, T> TablePull<'a, T> {
         if (all.first()).is_some_and(|own| handle(own.table).is_ok_and(Table::is_shedding))
             && let Err(call) = Self::admit(all, &handle)
         {
-            let refused = |index| (index, Failure::Refused(call.clone()));
+            let refused = |index| (index, Failure::Refused(call.node.clone()));
             failures.extend((0..all.len()).rev().map(refused));
             return Vec::new();
         }

@@ -1,6 +1,5 @@
 //! Pulls. A call is a list of tables with their keys, of which one table is the simplest case.
 //!
-//! * [`gate`]: refuses a call whose nodes are overloaded.
 //! * [`call`]: makes the first attempt for a call's tables, with one request for each node. It has
 //!   the async driver. The blocking one, on the caller's thread, is `blocking::pull`.
 //! * [`stages`]: the state machine of a table that needs more: attaching, the cache, READs and
@@ -19,7 +18,6 @@
 
 pub(crate) mod call;
 mod frames;
-pub(crate) mod gate;
 pub(crate) mod in_place;
 mod one_sided;
 pub(crate) mod plan;
@@ -109,7 +107,8 @@ pub(crate) enum Failure {
     Error(Box<ClientError>),
     /// No key was served in time. The error is built lazily, because in an overload few are read.
     Late,
-    Refused(gate::Refused),
+    /// The call was not sent, because this node is overloaded.
+    Refused(Arc<str>),
 }
 
 impl From<ClientError> for Failure {
@@ -127,7 +126,7 @@ impl Failure {
     pub(crate) fn into_error(self, of: &PullArgs<'_>) -> ClientError {
         match self {
             Self::Error(error) => return *error,
-            Self::Refused(call) => return call.into(),
+            Self::Refused(node) => return ClientError::Overloaded { node },
             Self::Late => {}
         }
         let router = of.puller.map.router();
@@ -184,6 +183,19 @@ impl Puller {
             latencies: Latencies::default(),
             has_awaited_attach: false.into(),
         }
+    }
+
+    /// The size by which the time of a pull of so many `keys` is estimated.
+    #[inline]
+    pub(crate) const fn bytes_of(&self, keys: usize) -> u64 {
+        (keys as u64).wrapping_mul(self.key_bytes)
+    }
+
+    /// Whether no row can come from mapped memory, the row cache or READs.
+    pub(crate) fn needs_frames(&self, router: &Arc<Router>, options: FrameOptions) -> bool {
+        !(router.is_near && options.may_be_in_place()
+            || self.cluster.row_caches.is_on() && self.row_cache.is_for(router)
+            || router.offers_rdma && self.remote_shards(router, options).is_some())
     }
 }
 

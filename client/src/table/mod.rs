@@ -1,11 +1,13 @@
 //! The handle to a table: pulls, pushes and queries about the table.
 //!
 //! * [`open`]: the tables that a client has in use, and what their handles share.
+//! * [`gate`]: refuses a call whose nodes are overloaded.
 //! * [`describe`], [`location`], [`scan`]: row counts, the location of a row, and all rows.
 
 mod delete;
 pub(crate) mod describe;
 pub(crate) mod existing;
+pub(crate) mod gate;
 mod location;
 pub(crate) mod missing;
 pub(crate) mod open;
@@ -39,7 +41,6 @@ use crate::maps::CachedMap;
 use crate::options::{Out, PartialPull, PullOptions, PushOptions, PushReport, Values};
 use crate::paths::rows::MappedTable;
 use crate::pull::call::{self, Slot};
-use crate::pull::gate::{Refused, admit};
 use crate::pull::plan::FrameOptions;
 use crate::pull::widen::Widening;
 use crate::pull::{Outcome, PullArgs, Puller};
@@ -47,6 +48,7 @@ use crate::push::merge::{Extras, merge};
 use crate::push::{NotPushed, Push, push, resume};
 use crate::room::check_room;
 use crate::settings::{PushSettings, check_staleness};
+use gate::{Refused, admit};
 use open::TableShared;
 
 /// A handle to one table. Clones are cheap and share the cached map and the push sessions.
@@ -232,8 +234,8 @@ impl Table {
     /// [`Refusal::Shape`] if the buffer has the wrong size. [`Refusal::RowOutOfRange`] if a row id
     /// is out of range. [`Refusal::MissingKeys`] if keys are missing and the options say
     /// [`Missing::Error`]. [`ClientError::Unavailable`] if nodes do not
-    /// answer within the deadline, and [`ClientError::Overloaded`] if they would not. Other refusals
-    /// of nodes are passed on. After an error, the contents of `out` are unspecified.
+    /// answer within the deadline, and [`ClientError::Overloaded`] if they would not. Other
+    /// refusals of nodes are passed on. After an error, the contents of `out` are unspecified.
     #[blocking(same_body)]
     pub async fn pull(
         &self,

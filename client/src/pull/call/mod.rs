@@ -53,7 +53,7 @@ pub(crate) struct Call<'c, 'a> {
     /// The index of the node that was used last. The next frame is usually for it or the next one.
     latest: usize,
     has_queued: bool,
-    /// Whether its first requests have left. Only those join the frames of the caller's other calls.
+    /// Whether its first requests have left. Only those share frames with the caller's others.
     has_sent: bool,
     driven_by: DrivenBy,
     begun: Instant,

@@ -10,15 +10,13 @@ use std::time::Duration;
 use mneme_proto::frame::Missing;
 use mneme_proto::string_ids::string_key;
 
-use super::Puller;
+use super::Table;
 use crate::call_log::CallEvent;
 use crate::clock::now_ns;
 use crate::error::ClientError;
 use crate::limits::REFUSALS_PER_YIELD;
-use crate::many::Keys;
-use crate::options::PullOptions;
+use crate::options::{Keys, PullOptions};
 use crate::router::NodeRoute;
-use crate::table::Table;
 
 /// One table's part of a call.
 type Asked<'a> = (&'a Table, Keys<'a>, &'a PullOptions);
@@ -27,7 +25,7 @@ type Asked<'a> = (&'a Table, Keys<'a>, &'a PullOptions);
 #[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct Refused {
-    node: Arc<str>,
+    pub(crate) node: Arc<str>,
 }
 
 impl From<Refused> for ClientError {
@@ -116,12 +114,8 @@ fn full_node(
     let (puller, options) = (table.puller(), table.frame_options(options));
     let router = puller.map.router();
     let routes = options.routes(&router);
-    // These pulls may need no request, or have an error of their own.
-    if !routes.is_plain
-        || router.is_near && options.may_be_in_place()
-        || puller.cluster.row_caches.is_on() && puller.row_cache.is_for(&router)
-        || router.offers_rdma && puller.remote_shards(&router, options).is_some()
-    {
+    // Other pulls may need no request, or have an error of their own.
+    if !(routes.is_plain && puller.needs_frames(&router, options)) {
         return None;
     }
     let is_full = |at: &u32| is_full(&routes.nodes[*at as usize]);
@@ -142,12 +136,4 @@ fn full_node(
         Keys::Strings(ids) => ids.iter().map(|id| string_key(id)).find_map(needed_node),
     };
     Some(Arc::clone(&routes.nodes[at? as usize]))
-}
-
-impl Puller {
-    /// The size by which the time of a pull of so many `keys` is estimated.
-    #[inline]
-    pub(super) const fn bytes_of(&self, keys: usize) -> u64 {
-        (keys as u64).wrapping_mul(self.key_bytes)
-    }
 }
