@@ -23,9 +23,7 @@ jobs:
       matrix:
         include:
           - runner: ubuntu-24.04
-            command: .ci/run
-          - runner: ubuntu-24.04
-            command: make test-simulation
+            command: CI_MINUTES=300 .ci/run
           # Only a real Arm processor shows the faults of weak memory ordering.
           - runner: ubuntu-24.04-arm
             command: make test test-long

@@ -162,7 +162,8 @@ def test_a_reader_gives_up_a_version_that_its_label_has_left(cluster, tmp_path):
                 client.label_bundle("ranker", "live", 2)
             finally:
                 reader.send_signal(signal.SIGCONT)
-            assert reader.communicate(timeout=60)[0] == "2 None\n"
+            out, errors = reader.communicate(timeout=60)
+            assert (reader.returncode, out) == (0, "2 None\n"), errors
 
 
 def test_a_forked_child_keeps_a_pinned_version_that_it_has_not_used(cluster, name):

@@ -59,12 +59,14 @@ fn an_import_that_is_stopped_while_it_creates_its_table_says_what_is_left() {
     let fleet = Fleet::start(&[64]);
     let (config, file) = (fleet.path("client.toml"), fleet.path("rows.npy"));
     write_filled_npy(&file, &[100, 1], 1.0);
+    let client = fleet.client();
     fleet.nodes[0].pause();
     let [config, file] = [&config, &file].map(|path| path.to_str().unwrap());
     let line = ["--config", config, "import", "t", file, "--create"];
     let mut import = Process::start("the import", [&line[..], &["--deadline=10m"]].concat());
+    // `table list` would wait for the paused node, whose lease ends the creation.
     wait_until(SOON, "the new table", || {
-        fleet.mneme().listed_table("t").is_some()
+        !client.list_tables().unwrap().is_empty()
     });
     import.signal(Signal::TERM);
     import.assert_fails(&["'default/t'", "import again", "interrupted"]);

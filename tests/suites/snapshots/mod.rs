@@ -79,6 +79,8 @@ fn train(client: &Client, name: &str, keys: impl Iterator<Item = u64>, round: u6
         } else {
             0
         },
+        // A debug build on a busy machine needs over the default for tens of megabytes.
+        deadline: Some(mneme_tests::limits::SOON),
         ..PushOptions::default()
     };
     let ids = Vec::from_iter(keys.iter().map(|key| format!("id-{key}")));
