@@ -7,6 +7,7 @@ connection to each server, and a call sends it one multi-get. ranking.c has the 
 
 from __future__ import annotations
 
+import functools
 import itertools
 import statistics
 import subprocess
@@ -221,17 +222,18 @@ def tail(options: Options, stack: ExitStack) -> None:
 
 
 def overload(options: Options, _: ExitStack) -> None:
-    """Loads that are relative to the capacity, which is measured in each round."""
+    """Loads that are relative to the capacity, which is measured before and after each round."""
 
     def offer(name: str, of: Systems, rows: int, is_mixed: bool, load: float) -> list[float]:
-        shape, threads = (TABLES, rows), options.threads
-        free = of.call(name, shape, threads, LONG_US, 0, is_mixed)
-        own = of.call(name, shape, 2 * threads, 20_000, int(load * free.per_s), is_mixed)
+        call = functools.partial(of.call, name, (TABLES, rows), is_mixed=is_mixed)
+        before = call(options.threads, LONG_US)
+        own = call(2 * options.threads, 20_000, int(load * before.per_s))
+        free = Figures(*map(statistics.mean, zip(before, call(options.threads, LONG_US))))
         return [own.per_s / free.per_s, 100 * own.late_share, own.processor_us / free.processor_us]
 
     heads = "goodput / capacity", "% of sent calls late", "client's time for a timely call"
     table("calls", "nodes", "load", *heads, *["goodput before"] * bool(options.before))
-    for nodes, cases in (1, [(1, False), (1, True), (40, False)]), (4, [(1, False)]):
+    for nodes, cases in (1, [(1, False), (1, True), (40, False), (400, False)]), (4, [(1, False)]):
         with ExitStack() as stack:
             systems = Systems(options, stack, nodes)
             systems.add_mneme()

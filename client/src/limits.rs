@@ -521,6 +521,10 @@ pub(crate) const ANSWERS_PER_MISS: u64 = 3;
 /// not. Shedding spares exactly those, so it pays even if most other calls are timely.
 pub(crate) const HOPELESS_WEIGHT: u64 = 16;
 
+/// A large call counts once for each so many bytes, up to [`HOPELESS_WEIGHT`]. A node serves few of
+/// them in a period, so those that are late before it begins would be too large a share.
+pub(crate) const WEIGHT_BYTES: u64 = 64 << 10;
+
 /// Pulls are refused only at a node that owes more answers than this, so not after one late frame.
 pub(crate) const OVERLOAD_OWED: u64 = 256;
 
@@ -538,8 +542,12 @@ pub(crate) const STEP_FADES_IN: u64 = 1024;
 pub(crate) const MARGIN_MAX: u64 = 16;
 
 /// The largest margin for a call that has about its whole timeout. No later call would have more,
-/// so a larger one would only leave the node idle.
+/// so a larger one could leave the node idle.
 pub(crate) const MARGIN_WHOLE_MAX: u64 = 2;
+
+/// With so many calls and bytes in flight a node is not idle, so every call gets the full margin, and
+/// shedding goes on. More calls would only wait, and be late together after a pause.
+pub(crate) const BUSY_WITH: (u64, u64) = (4, 2 << 20);
 
 /// A thread yields its core after this many refused calls in a row. It may be repeating them in a
 /// loop, which would hold up the calls that are let through.

@@ -4,7 +4,7 @@
 //! After a late call, a node is *watched*: its calls are counted and timed. If many are late
 //! although it answers, the client *sheds* calls to it for a period. A call then needs the time
 //! that is expected with the calls in flight, times a margin that follows the share of late calls.
-//! Refusals never prolong a period, so each overload has to show itself again.
+//! Refusals never prolong a period, so that the gate cannot keep an idle node idle.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -15,9 +15,9 @@ use arc_swap::ArcSwap;
 
 use crate::lateness::{SIZES, size_class};
 use crate::limits::{
-    ANSWERS_PER_MISS, HOPELESS_WEIGHT, LONE_CALL_STEPS, MARGIN_ANSWERS, MARGIN_MAX,
+    ANSWERS_PER_MISS, BUSY_WITH, HOPELESS_WEIGHT, LONE_CALL_STEPS, MARGIN_ANSWERS, MARGIN_MAX,
     MARGIN_WHOLE_MAX, OVERLOAD_OWED, OVERLOAD_PROBED_AFTER, OVERLOAD_WATCHED, PULL_REVIEWED_EVERY,
-    SHED_PERIOD, STEP_FADES_IN,
+    SHED_PERIOD, STEP_FADES_IN, WEIGHT_BYTES,
 };
 use crate::router::NodeRoute;
 
@@ -35,6 +35,12 @@ pub(crate) struct Demand {
     within: Duration,
     /// See [`Timeouts::is_shortened`].
     is_shortened: bool,
+}
+
+/// Whether so many calls of this size keep a node busy.
+#[inline]
+const fn is_busy_with(calls: u64, bytes: u64) -> bool {
+    calls >= BUSY_WITH.0 && calls.saturating_mul(bytes) >= BUSY_WITH.1
 }
 
 /// The timeouts that a client's calls have had: a bit for each half of a power of two.
@@ -74,12 +80,6 @@ pub(crate) struct Entry {
     is_probe: bool,
 }
 
-impl Entry {
-    const fn weight(self) -> u64 {
-        if self.spare < ONE { HOPELESS_WEIGHT } else { 1 }
-    }
-}
-
 /// A call that has ended.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ended {
@@ -89,12 +89,24 @@ pub(crate) struct Ended {
     pub(crate) took: Duration,
 }
 
+impl Ended {
+    /// For how many calls it counts when a node's late calls are weighed against its timely ones.
+    fn weight(self) -> u64 {
+        match self.entry {
+            Some(entry) if entry.spare < ONE => HOPELESS_WEIGHT,
+            _ => (self.bytes / WEIGHT_BYTES).clamp(1, HOPELESS_WEIGHT),
+        }
+    }
+}
+
 /// The load of one node, as this client's calls show it.
 #[derive(Debug, Default)]
 pub(crate) struct Load {
     watched_until_ns: AtomicU64,
     /// The end of its latest period of shedding.
     sheds_until_ns: AtomicU64,
+    /// When a probe last ended a period.
+    reopened_ns: AtomicU64,
     /// When it was last known to answer, and when a call to it last ended.
     heard_ns: AtomicU64,
     used_ns: AtomicU64,
@@ -131,7 +143,8 @@ impl Load {
     #[inline]
     fn needs_ns(&self, demand: Demand, ahead: u64) -> [u64; 2] {
         let step = self.steps_ns[size_class(demand.bytes)].load(Relaxed);
-        let most = [MARGIN_WHOLE_MAX, MARGIN_MAX][usize::from(demand.is_shortened)];
+        let has_full_margin = demand.is_shortened || is_busy_with(ahead, demand.bytes);
+        let most = [MARGIN_WHOLE_MAX, MARGIN_MAX][usize::from(has_full_margin)];
         let (usual, margin) = (step * (ahead + LONE_CALL_STEPS), self.margin.load(Relaxed));
         [usual, usual.saturating_mul(margin.min(most * ONE)) / ONE]
     }
@@ -148,8 +161,18 @@ impl Load {
             && (ahead > 0 || now_ns <= self.used_ns.load(Relaxed) + ns(OVERLOAD_PROBED_AFTER))
     }
 
+    #[inline]
+    pub(crate) fn is_busy(&self, demand: Demand) -> bool {
+        is_busy_with(self.in_flight.load(Relaxed), demand.bytes)
+    }
+
+    /// Records an answer that ends no call.
+    pub(crate) fn heard(&self, now_ns: u64) {
+        self.heard_ns.store(now_ns, Relaxed);
+    }
+
     /// Records a call that was answered in time.
-    pub(crate) fn answered(&self, now_ns: u64, call: Ended) {
+    fn answered(&self, now_ns: u64, call: Ended) {
         if now_ns >= self.watched_until_ns.load(Relaxed) {
             return;
         }
@@ -160,16 +183,23 @@ impl Load {
         let own = ns(call.took) / (entry.ahead + LONE_CALL_STEPS);
         let margin = self.margin.load(Relaxed);
         if !self.sheds(now_ns) {
-            let owed = self.owed.load(Relaxed).saturating_sub(entry.weight());
+            let owed = self.owed.load(Relaxed).saturating_sub(call.weight());
             self.owed.store(owed, Relaxed);
         } else if entry.is_probe {
-            // It has met its deadline, so the node was left idle without need.
-            self.sheds_until_ns.store(now_ns, Relaxed);
+            // It has met its deadline, so the node was left idle without need. But if the period has
+            // followed one that a probe ended, the node has no room for all calls either.
+            if now_ns > self.reopened_ns.load(Relaxed) + ns(SHED_PERIOD) {
+                self.reopened_ns.store(now_ns, Relaxed);
+                self.sheds_until_ns.store(now_ns, Relaxed);
+            }
             self.margin.store(ONE, Relaxed);
             step.fetch_min(own, Relaxed);
         } else {
             let lower = margin - margin / MARGIN_ANSWERS;
             self.margin.store(ONE.max(lower), Relaxed);
+            if is_busy_with(entry.ahead, call.bytes) {
+                self.shed_from(now_ns);
+            }
             // A size whose calls are all refused is never timed, so it must recover by itself.
             for other in self.steps_ns.iter().filter(|own| !std::ptr::eq(*own, step)) {
                 let before = other.load(Relaxed);
@@ -208,16 +238,20 @@ impl Load {
                 add_to_mean(step, own);
             }
         }
-        let debt = ANSWERS_PER_MISS * call.entry.map_or(1, Entry::weight);
+        let debt = ANSWERS_PER_MISS * call.weight();
         let begins = now_ns >= ended_ns && self.owed.fetch_add(debt, Relaxed) > OVERLOAD_OWED;
         if begins {
-            let until_ns = now_ns + ns(SHED_PERIOD);
-            self.sheds_until_ns.store(until_ns, Relaxed);
-            // An overload that returns at once keeps its margin.
-            (self.watched_until_ns).fetch_max(until_ns + ns(OVERLOAD_WATCHED), Relaxed);
+            self.shed_from(now_ns);
             self.owed.store(0, Relaxed);
         }
         begins
+    }
+
+    fn shed_from(&self, now_ns: u64) {
+        let until_ns = now_ns + ns(SHED_PERIOD);
+        self.sheds_until_ns.store(until_ns, Relaxed);
+        // An overload that returns at once keeps its margin.
+        (self.watched_until_ns).fetch_max(until_ns + ns(OVERLOAD_WATCHED), Relaxed);
     }
 }
 
@@ -254,9 +288,27 @@ impl Overloads {
                 let others = before.iter().filter(|(_, own)| is_other(own)).cloned();
                 Vec::from_iter(others.chain([(Arc::clone(node), Arc::clone(load))]))
             });
-            (self.sheds_until_ns).fetch_max(load.sheds_until_ns.load(Relaxed), Relaxed);
         }
-        (self.watched_until_ns).fetch_max(load.watched_until_ns.load(Relaxed), Relaxed);
+        self.follow(now_ns, load);
+    }
+
+    /// [`Load::answered`] for one of the client's nodes.
+    pub(crate) fn answered(&self, load: &Load, now_ns: u64, call: Ended) {
+        load.answered(now_ns, call);
+        self.follow(now_ns, load);
+    }
+
+    /// Makes the client's periods last as long as those of a node.
+    fn follow(&self, now_ns: u64, load: &Load) {
+        for (all, own) in [
+            (&self.sheds_until_ns, &load.sheds_until_ns),
+            (&self.watched_until_ns, &load.watched_until_ns),
+        ] {
+            let until_ns = own.load(Relaxed);
+            if until_ns > now_ns.max(all.load(Relaxed)) {
+                all.fetch_max(until_ns, Relaxed);
+            }
+        }
     }
 
     /// Records the timeout of a call that is sent. Returns whether any node is watched.

@@ -187,6 +187,34 @@ fn calls_with_time_to_spare_are_served_beside_hurried_and_large_ones() {
 }
 
 #[test]
+fn few_of_a_few_large_calls_are_late() {
+    let large = Kind {
+        bytes: 2_800_000,
+        work_ns: 2 * MS,
+        ..SMALL
+    };
+    let kinds = &[large];
+    Scene { kinds, ..RANKING }.holds();
+}
+
+#[test]
+fn pauses_make_few_large_calls_late_because_few_are_in_flight() {
+    let large = Kind {
+        bytes: 280_000,
+        work_ns: 200 * US,
+        ..SMALL
+    };
+    Scene {
+        kinds: &[large],
+        threads: 256,
+        is_whole: true,
+        delay_ns: |number| 12 * MS * u64::from(mix64(number).is_multiple_of(10)),
+        ..RANKING
+    }
+    .holds();
+}
+
+#[test]
 fn a_distant_node_with_some_late_calls_is_not_shed_for_long_after_a_pause() {
     let distant = Scene {
         load: 0.1,
@@ -272,6 +300,30 @@ fn an_idle_node_is_probed_and_one_timely_probe_shows_its_recovery() {
     assert!(node.is_full(START + MS, HURRIED) && !node.is_full(START + 2 * MS, HURRIED));
     node.answered(START + 3 * MS, calls(&node, 1, 1)[0]);
     assert!(!node.is_full(START + 3 * MS, HURRIED));
+}
+
+#[test]
+fn an_overload_that_returns_after_a_probe_is_not_ended_by_the_next() {
+    let node = slow_node(true);
+    for (now_ns, sheds) in [(START + 3 * MS, false), (START + 50 * MS, true)] {
+        (0..100).for_each(|_| _ = node.missed(now_ns - 2 * MS, calls(&node, 1, 6)[0], true));
+        node.answered(now_ns, calls(&node, 1, 1)[0]);
+        assert_eq!(node.sheds(now_ns), sheds);
+        assert!(!node.is_full(now_ns, HURRIED));
+    }
+}
+
+#[test]
+fn only_a_busy_node_sheds_beyond_its_period() {
+    for (bytes, sheds) in [(1000, false), (1 << 20, true)] {
+        let node = slow_node(true);
+        let entry = (0..5)
+            .map(|_| node.enter(Demand { bytes, ..HURRIED }))
+            .last();
+        let took = Duration::from_millis(1);
+        node.answered(START + 3000 * MS, Ended { bytes, entry, took });
+        assert_eq!(node.sheds(START + 5000 * MS), sheds);
+    }
 }
 
 #[test]

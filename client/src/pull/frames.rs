@@ -108,6 +108,14 @@ impl Pull<'_> {
         pulls.needs_node |= !self.has_others(plan, frame);
     }
 
+    /// Whether this is the first attempt of a pull that gets all its rows from its nodes' memory.
+    pub(super) fn is_first_and_plain(&self) -> bool {
+        let Self { router, args, .. } = self;
+        self.attempt == 1
+            && self.routes().is_plain
+            && args.puller.needs_frames(router, args.options)
+    }
+
     /// Whether other callers may share its frames. It must not make them wait, here or at the node.
     pub(super) fn may_share(&self) -> bool {
         let may_wait = self.router.is_on_disk || self.args.options.missing == Missing::Init;

@@ -52,8 +52,9 @@ impl Table {
 #[doc(hidden)]
 #[inline(never)]
 pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), Refused> {
-    thread_local!(static REFUSALS: Cell<u32> = const { Cell::new(0) });
-    let refusals = REFUSALS.take() + 1;
+    // The thread's refusals in a row, and the timeout of the last.
+    thread_local!(static REFUSALS: Cell<(u32, Duration)> = const { Cell::new((0, Duration::ZERO)) });
+    let (refusals, last_within) = REFUSALS.take();
     let Some((first, ..)) = pulls.clone().next() else {
         return Ok(());
     };
@@ -98,9 +99,18 @@ pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), R
         node: Some((cluster.nodes.to(&node), Duration::ZERO)),
         ..CallEvent::default()
     });
-    REFUSALS.set(refusals % REFUSALS_PER_YIELD);
-    if refusals == REFUSALS_PER_YIELD {
+    // Timeouts grow while a thread works off its program's queue, which a yield would only delay.
+    let refusals = if within > last_within {
+        1
+    } else {
+        refusals + 1
+    };
+    // A busy node needs no call yet, and a thread that went on would sleep until the next request.
+    // A wake-up for each costs more than letting the calls in flight run first.
+    if refusals == REFUSALS_PER_YIELD || shedding.iter().any(|(_, load)| load.is_busy(demand)) {
         std::thread::yield_now();
+    } else {
+        REFUSALS.set((refusals, within));
     }
     let node = Arc::clone(&node.name);
     Err(Refused { node })

@@ -11,9 +11,9 @@ import pytest
 HOPELESS = 1e-6
 
 
-def refusal(call):
+def refusal(call, rounds=5000):
     """Lets calls miss their deadline between others that are answered, until one is refused."""
-    for _ in range(5000):
+    for _ in range(rounds):
         call(60)
         for _ in range(4):
             with pytest.raises(mneme.DeadlineError) as raised:
@@ -55,6 +55,12 @@ def test_each_table_of_a_refused_call_has_an_error(client, tables, way):
 def test_a_refused_pull_of_one_table_names_it(tables):
     error = refusal(lambda deadline: tables[0].pull([1], deadline=deadline))
     assert pickle.loads(pickle.dumps(error)).table == tables[0].name and not error.others
+
+
+@pytest.mark.parametrize(("keys", "dim"), [(3000, 1), (600, 256)])
+def test_large_pulls_are_refused_too(client, name, keys, dim):
+    table = client.create_table(name, dim=dim, shards=1)
+    refusal(lambda deadline: table.pull(np.arange(keys), deadline=deadline), rounds=100)
 
 
 def test_a_pull_that_may_create_string_ids_is_never_refused(client, name):

@@ -3,8 +3,10 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use mneme_proto::frame::Missing;
+
 use super::Call;
-use super::requests::Request;
+use super::requests::{Item, Items, Request};
 use crate::clock::now_ns;
 use crate::limits::OVERLOAD_PROBED_AFTER;
 use crate::overload::Ended;
@@ -42,20 +44,37 @@ impl Call<'_, '_> {
         Ended { bytes, entry, took }
     }
 
-    /// Records the time of an answer. It may be late if the caller had to wait for a core.
+    /// Whether the time of a request shows its node's load, and not that of a disk, log or retry.
+    fn shows_load(&self, items: &Items) -> bool {
+        let may_create = |own: &Item| self.tables[own.table].args.options.missing == Missing::Init;
+        !items.is_untimed && !items.all.iter().any(may_create)
+    }
+
+    /// Records the time of a node's last answer, or of a late one: the caller may have had to wait
+    /// for a core.
     #[cold]
-    pub(super) fn note_answer(&self, node: usize, now: Instant, is_late: bool) {
-        if is_late {
-            self.note_miss(node, true, now - self.begun);
-        } else {
-            let load = &self.work.nodes[node].target.to.load;
-            load.answered(now_ns(), self.ended(node, now - self.begun));
+    pub(super) fn note_answer(&mut self, node: usize, items: &Items, now: Instant, is_late: bool) {
+        let own = &self.work.nodes[node];
+        let is_last = own.in_flight == 1 && own.queued.is_empty() && own.open.is_none();
+        if own.has_missed || !(is_late || is_last) {
+            own.target.to.load.heard(now_ns());
+        } else if is_late {
+            self.note_miss(node, items, true, now - self.begun);
+        } else if self.shows_load(items) {
+            let overloads = &self.tables[0].args.puller.cluster.overloads;
+            let call = self.ended(node, now - self.begun);
+            overloads.answered(&own.target.to.load, now_ns(), call);
         }
     }
 
     /// Records a request that was not answered in time. `has_answered` says whether the node has
     /// answered any request since the last review.
-    pub(super) fn note_missed_deadline(&self, request: &Request, has_answered: bool, now: Instant) {
+    pub(super) fn note_missed_deadline(
+        &mut self,
+        request: &Request,
+        has_answered: bool,
+        now: Instant,
+    ) {
         let waited = now - request.sent_at.unwrap_or(now);
         let (to, now_ns) = (&self.work.nodes[request.node].target.to, now_ns());
         if !waited.is_zero() {
@@ -64,17 +83,18 @@ impl Call<'_, '_> {
         // If all calls are late, the node's answers are only seen when they are discarded.
         let lately = (waited / 2).max(OVERLOAD_PROBED_AFTER).as_nanos() as u64;
         let is_answering = has_answered || to.quic.drained_ns() + lately > now_ns;
-        if request.shows_load() {
-            // The answer would have taken longer, which is all that is known of it.
-            self.note_miss(request.node, is_answering, (now - self.begun) * 3 / 2);
-        }
+        // The answer would have taken longer, which is all that is known of it.
+        let took = (now - self.begun) * 3 / 2;
+        self.note_miss(request.node, &request.items, is_answering, took);
     }
 
-    fn note_miss(&self, node: usize, is_answering: bool, took: Duration) {
+    /// A call counts once at a node, however many of its requests are late.
+    fn note_miss(&mut self, node: usize, items: &Items, is_answering: bool, took: Duration) {
         let cluster = &self.tables[0].args.puller.cluster;
-        if cluster.sheds_load {
+        if cluster.sheds_load && !self.work.nodes[node].has_missed && self.shows_load(items) {
             let (to, call) = (&self.work.nodes[node].target.to, self.ended(node, took));
             (cluster.overloads).missed((&to.route, &to.load), now_ns(), call, is_answering);
+            self.work.nodes[node].has_missed = true;
         }
     }
 }

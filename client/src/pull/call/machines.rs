@@ -164,6 +164,7 @@ impl<'a> Call<'_, 'a> {
         let request = node.request_for(item, bytes, cut.copy > 0, &mut work.spare);
         request.add(item, pull.args.within, pull.may_share() && !is_alone);
         request.items.has_machines = true;
+        request.items.is_untimed |= is_alone || cut.copy > 0 || !pull.is_first_and_plain();
         pull.encode(plan, frame, &mut request.flight.requests);
         if is_alone {
             node.close_request();

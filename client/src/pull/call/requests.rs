@@ -42,6 +42,8 @@ pub(super) struct Node {
     waited: Duration,
     /// `Some` while the call counts in the node's load.
     pub(super) entry: Option<overload::Entry>,
+    /// Whether the node's load has been told that the call was late.
+    pub(super) has_missed: bool,
 }
 
 /// Frames for one node that travel together.
@@ -65,6 +67,8 @@ pub(super) struct Items {
     pub(super) has_copies: bool,
     /// Whether a state machine has queued any item.
     pub(super) has_machines: bool,
+    /// Whether any item is a retry or a hedge, or may wait for more than the node's processor.
+    pub(super) is_untimed: bool,
 }
 
 /// A frame of one attempt of one table's pull.
@@ -117,11 +121,6 @@ impl Request {
         self.must_go_alone |= !may_share;
     }
 
-    /// Whether its time shows the node's load, and not that of a disk, a log or a retry.
-    pub(super) const fn shows_load(&self) -> bool {
-        !self.must_go_alone && !self.items.has_machines
-    }
-
     #[inline]
     fn held_bytes(&self) -> usize {
         let items = self.items.all.capacity() * size_of::<Item>();
@@ -137,7 +136,8 @@ impl Spare {
         request.way = Way::None;
         request.within = Duration::ZERO;
         request.must_go_alone = false;
-        (request.items.has_copies, request.items.has_machines) = (false, false);
+        let items = &mut request.items;
+        (items.has_copies, items.has_machines, items.is_untimed) = (false, false, false);
         self.bytes += request.held_bytes();
         self.requests.push(request);
     }
@@ -180,6 +180,7 @@ fn find_node(nodes: &mut Vec<Node>, at: usize, args: &PullArgs<'_>, to: &Arc<Nod
             awaited: None,
             waited: Duration::ZERO,
             entry: None,
+            has_missed: false,
         });
         nodes.len() - 1
     })
@@ -393,7 +394,6 @@ impl Call<'_, '_> {
         now: Instant,
         cx: &mut Context<'_>,
     ) -> Poll<Instant> {
-        let shows_load = request.shows_load();
         let target = &self.work.nodes[request.node].target;
         let mut own = None;
         let (answers, first, came) = match &mut request.way {
@@ -420,8 +420,8 @@ impl Call<'_, '_> {
             }
             is_answered = matches!(reply, Reply::Frame(Exchanged::Answered(_)));
         }
-        if is_answered && shows_load && (is_late || self.is_watched) {
-            self.note_answer(request.node, now, is_late);
+        if is_answered && (is_late || self.is_watched) {
+            self.note_answer(request.node, &request.items, now, is_late);
         }
         if is_answered && (request.items.has_copies || request.items.has_machines) {
             let took = came.saturating_duration_since(request.sent_at.unwrap_or(came));
