@@ -120,6 +120,9 @@ def main() -> None:
 
         # The servers keep their dense weights, so the second version may change only the rows.
         model = mneme.transformers.from_pretrained(folder, table).requires_grad_(False)
+        for module in model.modules():
+            if isinstance(module, mneme.torch.Engram):
+                module.requires_grad_(True)
         train(model, SECOND, [mneme.torch.Optimizer(model, lr=0.1)])
         client.publish("ngrams", source=table)
         ask("second version", servers, SECOND[0])

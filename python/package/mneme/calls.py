@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from typing import Any, Generic, TypeVar
 
-from mneme import _mneme
+from mneme import _mneme, writes
 from mneme.deferred import Deferred, DeferredJob, without_tenants
 from mneme.errors import DeadlineError
 
@@ -50,6 +50,8 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
     _asked = False
     _is_cancelled = False
     _is_push = False
+    #: The table of a push, until `writes` has counted its end.
+    _changes: str | None = None
     _value: Any = _UNTAKEN
     _error: Exception | None = None
     _steps: Generator[Any, Any, T] | None = None
@@ -64,7 +66,14 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
 
     def done(self) -> bool:
         """Whether the call has ended."""
-        return self._job.done()
+        is_done = self._job.done()
+        if is_done and self._changes is not None:
+            self._note_end()
+        return is_done
+
+    def _note_end(self) -> None:
+        writes.note([self._changes])
+        self._changes = None
 
     def result(self, timeout: float | None = None) -> T:
         """Waits for the call, at most `timeout` seconds, and returns its result.
@@ -82,6 +91,8 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
 
     def _end(self) -> T:
         self._asked = True
+        if self._changes is not None:
+            self._note_end()
         with self._taking:
             if self._value is _UNTAKEN:
                 try:
@@ -234,6 +245,7 @@ class Pushes:
         for call, name in self._calls.copy().items():
             if not call.done() and (names is None or without_tenants([name]) <= names):
                 call._job.wait()
+                call.done()  # counts its end
 
     def flush_version(self, prefix: str) -> None:
         """`flush` for the tables of a bundle's version, which must be whole at its commit."""

@@ -10,7 +10,19 @@ import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeVar
 
-from mneme import _mneme, deferred, files, green, many, notices, shutdown, versions, views, words
+from mneme import (
+    _mneme,
+    deferred,
+    files,
+    green,
+    many,
+    notices,
+    shutdown,
+    versions,
+    views,
+    words,
+    writes,
+)
 from mneme.bundles import Bundles
 from mneme.caches import Caches
 from mneme.calls import Call, Pushes, not_confirmed, outcome, raise_first
@@ -259,7 +271,11 @@ class Client(Bundles, Caches):
     ) -> dict[Target, _mneme.Pushed]:
         names = [deferred.name(own[0]) for own in pushes]
         deadline = self._pushes.deferred.wait(self._link, names, deadline)
-        return many.collect(tables, _mneme.push_many(self._link, pushes, deadline))
+        try:
+            return many.collect(tables, _mneme.push_many(self._link, pushes, deadline))
+        finally:
+            if writes.counts:
+                writes.note([own[0] for own in pushes])
 
     def push_many_async(
         self,
@@ -289,6 +305,9 @@ class Client(Bundles, Caches):
         calls: list[Call[_mneme.Pushed]] = [Call(job) for job in jobs]
         for (table, *_), call in zip(pushes, calls):
             self._pushes.add(deferred.name(table), call)
+            if writes.counts and not getattr(table, "_is_of_step", False):
+                call._changes = deferred.name(table)
+                writes.note([table])
         return calls
 
     def create_table(
@@ -511,7 +530,8 @@ class Client(Bundles, Caches):
             self._pushes.flush(origin, None)
         options: dict[str, Any] = {"through": through, "tier": tier, "nodes": _nodes(nodes)}
         options |= {"version": version, "deadline": deadline}
-        reports = json.loads(_mneme.publish_from(self._link, pairs, options))
+        with writes.changing(sources):
+            reports = json.loads(_mneme.publish_from(self._link, pairs, options))
         for report in reports:
             prefix = f"table '{report['table']}': " if len(reports) > 1 else ""
             for line in report.get("warnings", ()):
@@ -697,7 +717,9 @@ class Client(Bundles, Caches):
         }
         self._pushes.wait([name])
         deleted = keys_to_delete(delete_keys)
-        report = json.loads(_mneme.import_file(self._link, name, os.fspath(path), options, deleted))
+        with writes.changing():
+            text = _mneme.import_file(self._link, name, os.fspath(path), options, deleted)
+        report = json.loads(text)
         report["warnings"] = files.warn(report.get("warnings", ()), stacklevel=3)
         return Imported(**report)
 
@@ -751,7 +773,8 @@ class Client(Bundles, Caches):
         and then raises an error that names their holders. `force` makes the views invalid.
         """
         self._pushes.wait([name])
-        views.drop(self._link, name, force, timeout)
+        with writes.changing([name]):
+            views.drop(self._link, name, force, timeout)
 
     def erase(
         self,
@@ -785,7 +808,8 @@ class Client(Bundles, Caches):
         names = [own._checked_name() if isinstance(own, Table) else own for own in given]
         flags = {"hash_ids": hash_ids, "dry_run": dry_run, "release_mutable": release_mutable}
         flags |= {"release_previous": release_previous, "only_named": only_named}
-        text = _mneme.erase(self._link, names, keys_to_delete(keys, "keys"), flags, deadline)
+        with writes.changing():
+            text = _mneme.erase(self._link, names, keys_to_delete(keys, "keys"), flags, deadline)
         report = json.loads(text)
         notices.of_each(report["warnings"])
         if report["remaining"] and not dry_run:

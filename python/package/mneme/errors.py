@@ -11,6 +11,8 @@ import typing
 from collections.abc import Sequence
 from typing import Any
 
+from mneme import writes
+
 if typing.TYPE_CHECKING:
     import numpy.typing as npt
 
@@ -65,6 +67,8 @@ class MnemeError(Exception):
         except MnemeError as error:
             error._push = self._push  # also where every node has refused it
             raise
+        finally:
+            writes.note()
 
 
 class ConfigError(MnemeError, ValueError):

@@ -11,7 +11,7 @@ import contextlib
 import functools
 import importlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from mneme import _mneme
@@ -42,6 +42,18 @@ while_waiting: Callable[[], Any] = contextlib.nullcontext
 def is_installed() -> bool:
     """Whether calls that may wait are made in other threads."""
     return _pool is not None
+
+
+@contextlib.contextmanager
+def holding(lock: Any) -> Iterator[None]:
+    """Holds a lock whose owner may wait for the cluster. Under gevent, other greenlets run while
+    this one waits for it. Where none may run, the block runs without the lock."""
+    context = contextlib.nullcontext() if _pool is None else while_waiting()
+    with contextlib.ExitStack() as stack:
+        if context is not None:
+            with context:
+                stack.enter_context(lock)
+        yield
 
 
 def watch() -> None:

@@ -103,6 +103,9 @@ class Calls(Call[dict[Target, Any]]):
         super().__init__(calls[-1]._job if calls else ended)
         self._tables, self._calls = list(tables), calls
 
+    def done(self) -> bool:
+        return all(call.done() for call in self._calls)
+
     def _end(self) -> dict[Target, Any]:
         return collect(self._tables, [outcome(call) for call in self._calls])
 

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from mneme import _mneme, files, notices, words
+from mneme import _mneme, files, notices, words, writes
 from mneme.calls import Pushes
 from mneme.errors import DeadlineError, InvalidError, MnemeError
 from mneme.table import Table, after_reset
@@ -307,7 +307,8 @@ class Snapshots:
             "tier": tier,
         }
         self._pushes.wait()
-        text = self._native.restore(name, options, self._into)
+        with writes.changing():
+            text = self._native.restore(name, options, self._into)
         if self._checks_erasures:
             return {}
         report = dict(json.loads(text))

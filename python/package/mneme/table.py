@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays, arrow, device, words
+from mneme import _mneme, arrays, arrow, device, words, writes
 from mneme.arrays import Array
 from mneme.calls import Call
 from mneme.errors import MnemeError, OutOfRangeError, UnavailableError
@@ -80,6 +80,8 @@ class Table(_mneme.Table):
     _client: Client
     _current: Table | None = None
     _is_of_bundle = False
+    #: Whether only the steps of `mneme.torch` push through it.
+    _is_of_step = False
 
     def __new__(
         cls,
@@ -250,7 +252,11 @@ class Table(_mneme.Table):
         lr: float | None = None,
     ) -> _mneme.Pushed:
         deadline = self._client._pushes.deferred.wait(self._client._link, [self.name], deadline)
-        return super().push(keys, values, mode, step, deadline, lr=lr)
+        try:
+            return super().push(keys, values, mode, step, deadline, lr=lr)
+        finally:
+            if writes.counts:
+                writes.note([self])
 
     push.__doc__ = _mneme.Table.push.__doc__
 
@@ -392,7 +398,8 @@ class Table(_mneme.Table):
         It returns when each node has confirmed the change or has lost its lease, so every later
         push uses it. The result names the nodes that were not reached; usually it is empty.
         """
-        return self._client._link.set_table(self._checked_name(), words.table_options(options))
+        with writes.changing([self]):
+            return self._client._link.set_table(self._checked_name(), words.table_options(options))
 
     def compact(self, *, wait: bool = False) -> None:
         """Gives back the memory of deleted rows, while pulls and pushes go on.
@@ -501,9 +508,10 @@ class Table(_mneme.Table):
         Raises `TableStateError` if none waits. Raises `InvalidError` if it fails the checks of
         `Client.publish`, or is older than the published version, unless `force` is given.
         """
-        generation, lines = self._client._link.publish_table(
-            self._checked_name(), min_rows, bool(force), if_version, deadline
-        )
+        with writes.changing([self]):
+            generation, lines = self._client._link.publish_table(
+                self._checked_name(), min_rows, bool(force), if_version, deadline
+            )
         for line in lines:
             warnings.warn(words.in_python(line), stacklevel=2)
         return generation
@@ -517,7 +525,9 @@ class Table(_mneme.Table):
         Returns the version's number, 0 for the mutable table. Raises `TableStateError` if there is
         nothing to go back to.
         """
-        return self._client._link.rollback_table(self._checked_name(), bool(to_mutable), deadline)
+        with writes.changing([self]):
+            name = self._checked_name()
+            return self._client._link.rollback_table(name, bool(to_mutable), deadline)
 
     def release(
         self, *, mutable: bool = False, previous: bool = False, staged: bool = False
@@ -555,7 +565,8 @@ class Table(_mneme.Table):
         Other shards keep their rows. Without `accept_loss` nothing changes. Returns what each shard
         keeps and loses, as `mneme table recover --json`. A sealed table raises `TableStateError`.
         """
-        report = self._client._link.recover_table(self._checked_name(), accept_loss, deadline)
+        with writes.changing([self]):
+            report = self._client._link.recover_table(self._checked_name(), accept_loss, deadline)
         return dict(json.loads(report))
 
     def verify(self, *, deadline: float | None = None) -> dict[str, Any]:
@@ -578,6 +589,7 @@ class Table(_mneme.Table):
         """Removes all rows of a mutable table, or of one that is lost, which can be used again."""
         with contextlib.suppress(MnemeError):  # the reset removes their rows in any case
             self.flush()
-        self._client._link.reset_table(self._checked_name())
+        with writes.changing([self]):
+            self._client._link.reset_table(self._checked_name())
         for call in after_reset:
             call()

@@ -1,9 +1,10 @@
-"""The replacement for TorchRec's `EmbeddingBagCollection`, which `mneme.torch.offload` makes."""
+"""An `EmbeddingBagCollection` of tables for TorchRec's models, and what `attach` must know of
+TorchRec's own collections."""
 
 from __future__ import annotations
 
 import types
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ from torchrec.modules.embedding_configs import pooling_type_to_str
 from torchrec.sparse.tensor_dict import maybe_td_to_kjt
 
 from mneme.table import Table
-from mneme.torch import collection, replacements
+from mneme.torch import collection
 
 __all__ = ["EmbeddingBagCollection"]
 
@@ -45,22 +46,16 @@ class EmbeddingBagCollection(
 
     def forward(self, features: torchrec.KeyedJaggedTensor) -> torchrec.KeyedTensor:
         """The pooled rows of all features, in f32."""
-        features = maybe_td_to_kjt(features, None)
-        pooled = super().forward(features)
-        inverse = embedding_modules.reorder_inverse_indices(
-            features.inverse_indices_or_none(), list(self._key_of.values())
-        )
-        rows = [own.float() for own in pooled.values()]
+        pooled = super().forward(maybe_td_to_kjt(features, None))
         return torchrec.KeyedTensor(
             keys=list(pooled),
-            values=embedding_modules.process_pooled_embeddings(rows, inverse),
+            values=torch.cat([own.float() for own in pooled.values()], 1),
             length_per_key=[source.dim for source in self._source_of.values()],
         )
 
     def _jagged(self, features: Any) -> collection.Jagged:
         weights = features.weights() if self._is_weighted else None
-        bags = features.stride_per_key() if features.variable_stride_per_key() else None
-        return collection.Jagged(features.values(), features.lengths(), weights, bags)
+        return super()._jagged(features)._replace(weights=weights)
 
     def embedding_bag_configs(self) -> list[torchrec.EmbeddingBagConfig]:
         """The configuration of each table."""
@@ -78,46 +73,50 @@ class EmbeddingBagCollection(
     @property
     def embedding_bags(self) -> dict[str, Any]:
         """For each configuration's name a `weight` that has `device`, `dtype` and `shape`."""
-        shapes = {
-            own.name: torch.Size([own.num_embeddings, own.embedding_dim]) for own in self._configs
-        }
+        like = {"device": self.device, "dtype": self._like.dtype}
+        shapes = {own.name: (own.num_embeddings, own.embedding_dim) for own in self._configs}
         return {
-            name: types.SimpleNamespace(weight=replacements.Weight(self, shape))
-            for name, shape in shapes.items()
+            name: types.SimpleNamespace(weight=types.SimpleNamespace(shape=torch.Size(own), **like))
+            for name, own in shapes.items()
         }
+
+
+def _embeddings(module: torch.nn.Module) -> list[tuple[Any, torch.nn.Module]] | None:
+    """The configuration and the module of each table of a collection."""
+    if isinstance(module, torchrec.EmbeddingBagCollection):
+        return [(own, module.embedding_bags[own.name]) for own in module.embedding_bag_configs()]
+    if isinstance(module, torchrec.EmbeddingCollection):
+        return [(own, module.embeddings[own.name]) for own in module.embedding_configs()]
+    return None
 
 
 def initializers(model: torch.nn.Module) -> dict[torch.nn.Module, Callable[[Any], Any]]:
     """The function that initializes each embedding inside the model's collections."""
-    found = {}
-    for module in model.modules():
-        if isinstance(module, torchrec.EmbeddingBagCollection):
-            configs, inner = module.embedding_bag_configs(), module.embedding_bags
-        elif isinstance(module, torchrec.EmbeddingCollection):
-            configs, inner = module.embedding_configs(), module.embeddings
-        else:
-            continue
-        found.update({inner[config.name]: config.init_fn for config in configs})
-    return found
+    tables = (table for module in model.modules() for table in _embeddings(module) or ())
+    return {own: config.init_fn for config, own in tables}
 
 
-def collections(
-    model: torch.nn.Module, tables: Mapping[torch.nn.Module, Table]
-) -> dict[torch.nn.Module, torch.nn.Module]:
-    """A replacement for each collection inside the model whose bags are alike and have tables.
+def ids_of(module: torch.nn.Module, features: Any) -> list[tuple[torch.nn.Module, Any]] | None:
+    """The embedding and the ids of each feature of a collection. `None` for any other module."""
+    if (embeddings := _embeddings(module)) is None:
+        return None
+    by_key = maybe_td_to_kjt(features, None).to_dict()
+    names = ((own, name) for config, own in embeddings for name in config.feature_names)
+    return [(own, by_key[name].values()) for own, name in names if name in by_key]
 
-    Any other collection stays, and calls the replacements of its bags one after the other.
-    """
-    found = {}
-    for old in model.modules():
-        is_plain = type(old) is torchrec.EmbeddingBagCollection and not replacements.has_hooks(old)
-        bags = list(old.embedding_bags.values()) if is_plain and old is not model else []
-        if not bags or not all(bag in tables for bag in bags):
-            continue
-        options = [replacements.like(bag.weight) for bag in bags]
-        if all(own == options[0] for own in options):
-            own = [tables[bag] for bag in bags]
-            configs, is_weighted = old.embedding_bag_configs(), old.is_weighted()
-            new = EmbeddingBagCollection(configs, own, is_weighted, **options[0])
-            found[old] = new.train(old.training)
-    return found
+
+def is_collection(module: torch.nn.Module) -> bool:
+    """Whether a call of the module looks up exactly the ids of `ids_of`."""
+    kinds = torchrec.EmbeddingBagCollection, torchrec.EmbeddingCollection
+    return type(module).forward in [own.forward for own in kinds]
+
+
+def bag_names(module: torch.nn.Module) -> list[str]:
+    """The names within a collection of the bags whose tables `EmbeddingBagCollection` would have,
+    in its order. There are none for any other module."""
+    if not isinstance(module, torchrec.EmbeddingBagCollection):
+        return []
+    names: dict[int, str] = {}
+    for name, bag in module.embedding_bags.items():
+        names.setdefault(id(bag.weight), f"embedding_bags.{name}")
+    return list(names.values())

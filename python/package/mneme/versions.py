@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays, arrow, files, frames, words
+from mneme import _mneme, arrays, arrow, files, frames, words, writes
 from mneme.arrays import Array
 from mneme.columns import Column, Faults, columns_of
 from mneme.errors import InvalidError, MnemeError, NoTableError, NotFiniteError, NotPermittedError
@@ -282,7 +282,8 @@ class VersionJob:
         # Spark shows unsigned keys as negative too, so the source table's definition decides.
         meaning = (bool(defined.get("signed_keys", is_signed)), names)
         tokens = [receipt._token for receipt in receipts]
-        report = json.loads(self._job.commit(link, tokens, deleted, meaning, force))
+        with writes.changing([self._name]):
+            report = json.loads(self._job.commit(link, tokens, deleted, meaning, force))
         lines = {line for choice in choices for line in choice.warnings}
         merged = report.get("merged")
         rows = merged["replaced_rows"] + merged["added_rows"] if merged else report["rows"]

@@ -10,6 +10,7 @@ import mneme
 import mneme.torch
 import pytest
 import torch
+from mneme import _mneme
 
 torch.set_num_threads(1)
 
@@ -28,6 +29,27 @@ def pytest_configure(config: pytest.Config) -> None:
 def cluster() -> Iterator[mneme.Embedded]:
     with mneme.dev(nodes=2, memory="dram:1GiB", deadline=60) as client:
         yield client
+
+
+@pytest.fixture(scope="session")
+def remote(cluster: mneme.Embedded) -> Iterator[mneme.Client]:
+    """A client as on another host, which reads nothing in place."""
+    with mneme.connect(cluster.config, path="tcp", deadline=60) as client:
+        yield client
+
+
+@pytest.fixture
+def pulls(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The number of tables in each call that reads rows for lookups."""
+    counts, look_up, begin = [], _mneme.look_up, _mneme.begin_pulls
+
+    def counted(*arguments: Any) -> Any:
+        counts.extend([len(arguments[0])] * (arguments[4] is None))
+        return look_up(*arguments)
+
+    monkeypatch.setattr(_mneme, "look_up", counted)
+    monkeypatch.setattr(_mneme, "begin_pulls", lambda *a: counts.append(len(a[1])) or begin(*a))
+    return counts
 
 
 _numbers = itertools.count()

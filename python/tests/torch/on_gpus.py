@@ -14,6 +14,7 @@ import pathlib
 import runpy
 import sys
 import warnings
+import weakref
 from unittest import mock
 
 import attached
@@ -21,7 +22,8 @@ import mneme.torch
 import pytest
 import torch
 from attached import SMALL_LIMIT, Model, adagrad, batch, train
-from mneme.torch import AttachError
+from mneme.torch import AttachError, engine
+from test_bundles import until
 from torch import distributed, nn, optim
 from torch.testing import assert_close
 from torch.utils._pytree import tree_map_only
@@ -144,11 +146,73 @@ def a_server_follows_its_dense_weights_to_the_gpu():
     capturing = mock.patch("torch.cuda.is_current_stream_capturing", return_value=True)
     with capturing, pytest.raises(RuntimeError, match="CUDA graph"):
         server(batch(0))
-    with mneme.connect(sys.argv[1], path="tcp", deadline=60) as remote:  # so that lookups wait
+    with mneme.connect(sys.argv[1], path="tcp", deadline=60) as remote:  # so that ids are guessed
         version = remote.bundle("gpu").current()
         mneme.torch.attach(server := Model().cuda(), remote, version, serve=True)
         server.load_state_dict(mneme.torch.dense_state_dict(model))
         assert_close(server(on_gpu(0)).cpu(), model(on_gpu(0)).cpu())
+
+
+class Towers(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.users, self.items, self.head = nn.Embedding(9, 4), nn.Embedding(9, 4), nn.Linear(4, 1)
+
+    def forward(self, ids, side):
+        users = self.users(ids)
+        with torch.cuda.stream(side):
+            items = self.items(ids)
+        torch.cuda.current_stream().wait_stream(side)
+        return self.head(users * items)
+
+
+def each_lookup_copies_on_its_own_stream():
+    def to_device(*arguments):
+        streams.append(torch.cuda.current_stream().cuda_stream)
+        return copy(*arguments)
+
+    mneme.torch.publish_bundle(attach(Towers(), "towers"), "towers", label="live")
+    side, copy = torch.cuda.Stream(), engine.to_device
+    with mneme.connect(sys.argv[1], path="tcp", deadline=60) as remote:
+        served = mneme.torch.serve(Towers, remote, "towers", device="cuda")
+        for ids in torch.arange(9).view(3, 3):
+            streams = []
+            with mock.patch.object(engine, "to_device", to_device):
+                served(ids.cuda(), side)
+            assert streams == [0, side.cuda_stream]
+        served.close()
+
+
+def versions_stay_on_their_gpu_and_wait_for_its_streams():
+    def prepare(_):
+        events.append(f"prepared on {torch.zeros(1, device='cuda').device}")
+
+    events, model = [], attach(Towers(), "versions")
+    mneme.torch.publish_bundle(model, "versions", number=1, label="live")
+    with mock.patch("torch.cuda.synchronize", lambda own: events.append(f"waited for {own}")):
+        with torch.cuda.device(1):
+            served = mneme.torch.serve(Towers, client, "versions", device="cuda", prepare=prepare)
+        old = served.current().model.head.weight
+        old = weakref.finalize(old, events.append, "freed")
+        mneme.torch.publish_bundle(model, "versions", number=2, label="live")
+        until(lambda: not old.alive)
+        assert str(served.current().model.head.weight.device) == "cuda:1"
+        loaded = ["prepared on cuda:1", "waited for cuda:1"]
+        until(lambda: events == [*loaded, *loaded, "waited for cuda:1", "freed"])
+        served.close()
+
+
+def a_captured_step_is_refused():
+    model = attach(nn.EmbeddingBag(24, 4), "captured").cuda()
+    table = client.create_table("gpu-captured", dim=4, optimizer="sgd", durability="memory")
+    module = mneme.torch.EmbeddingBag(table, device="cuda")
+    for own, optimizer in (model, adagrad(model)), (module, mneme.torch.Optimizer(module)):
+        (before := own(batch(0))).sum().backward()
+        with torch.cuda.graph(torch.cuda.CUDAGraph()), pytest.raises(RuntimeError, match="graph"):
+            optimizer.step()
+        assert torch.equal(own(batch(0)).cpu(), before.cpu())
+        optimizer.step()
+        assert not torch.equal(own(batch(0)).cpu(), before.cpu())
 
 
 def a_fused_optimizer_goes_on_after_detach():
@@ -295,6 +359,9 @@ if __name__ == "__main__":
             each_row_crosses_the_bus_once()
             checkpoints_are_copies_and_stay_off_the_gpu()
             a_server_follows_its_dense_weights_to_the_gpu()
+            each_lookup_copies_on_its_own_stream()
+            versions_stay_on_their_gpu_and_wait_for_its_streams()
+            a_captured_step_is_refused()
             a_fused_optimizer_goes_on_after_detach()
             data_parallel_is_named()
             pulls_go_through_pinned_memory()

@@ -238,9 +238,9 @@ def test_a_narrow_model_keeps_the_precision_of_its_rows(attach):
 def test_names_in_any_script_work_and_others_stay(cluster):
     assert naming.table_names("t/", ["_a b", "B.0"]) == ["t/a_b", "t/B.0"]
     assert naming.table_names("p", ["用户", "a_b", "a b"])[:2] == ["p.__", "p.a_b"]
-    for move, prefix in ((mneme.torch.attach, "模型"), (mneme.torch.offload, "")):
+    for prefix in "模型", "":
         model = nn.ModuleDict({name: nn.Embedding(2, 2) for name in ("用户", "商品", "x" * 200)})
-        tables = move(model, cluster, prefix, durability="memory", shards=1)
+        tables = mneme.torch.attach(model, cluster, prefix, durability="memory", shards=1)
         assert len({table.name for table in tables.values()}) == 3
 
 
@@ -365,7 +365,6 @@ def test_the_client_of_a_tenant_creates_trains_and_publishes(cluster, tmp_path):
     issue = ["cert", "issue", "ann", "--tenant", "red", "--authority", authority]
     subprocess.run([sys.executable, "-m", "mneme", *issue, "--out", tmp_path / "ann"], check=True)
     with mneme.connect(cluster.config, identity=str(tmp_path / "ann"), deadline=60) as ann:
-        assert mneme.torch.offload(Model(), ann, "offloaded")
         for model in (Model(), Model()):
             mneme.torch.attach(model, ann, "model", fresh=True)
         mneme.torch.publish_bundle(train(model, adagrad(model), [0]), "ranker", label="live")

@@ -395,6 +395,26 @@ def test_only_the_embeddings_of_a_model_are_built_without_values(cluster, attach
     assert "as torch.float32, and the model converts it to torch.float16" in caplog.text
 
 
+def test_constants_in_plain_attributes_come_from_the_version(cluster, attach, name, caplog):
+    shared = [torch.zeros(2)]
+
+    def build():
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Embedding(8, 4))
+        model.drawn, model.nested = torch.randn(300), {"a": (torch.randperm(9), "b")}
+        model.shared, model.cache = shared, torch.empty(0)
+        return model
+
+    model = attach(build())
+    model.shared, model.cache = [torch.ones(2)], torch.ones(3)
+    publish_bundle(model, name, label="live")
+    served = serve(build, cluster, name).current().model
+    assert_close(*([own.drawn, own.nested["a"][0], own.shared] for own in (served, model)))
+    assert not shared[0].any() and served.cache.shape == (0,) and not caplog.text
+    publish_bundle(model, name, weights_limit=1000)
+    assert "'drawn' is over weights_limit" in caplog.text
+
+
 def test_the_modules_of_mneme_take_their_tables_from_the_version(cluster, create, name):
     def build(table):
         return nn.Sequential(mneme.torch.EmbeddingBag(table, mode="sum"), nn.Linear(4, 1))

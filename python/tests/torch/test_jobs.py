@@ -349,8 +349,8 @@ def test_a_step_by_hand_says_that_it_reads_whole_tables(attach):
 
 def test_many_lookups_of_a_table_are_joined_a_few_times(attach):
     module = attach(nn.Embedding(1000, 4))
-    summed = mneme.torch.attached.gradient.summed
-    with mock.patch("mneme.torch.attached.gradient.summed", side_effect=summed) as joins:
+    summed = mneme.torch.gradients.summed
+    with mock.patch("mneme.torch.gradients.summed", side_effect=summed) as joins:
         sum(module(ids).sum() for ids in torch.arange(1000).chunk(50)).backward()
     assert sum(len(part.keys) for call in joins.call_args_list for part in call.args[0]) < 4000
     assert torch.equal(module.weight.grad.clone(), torch.ones(1000, 4))

@@ -1,5 +1,6 @@
 """Long bags, whose rows the nodes pool and whose gradients they expand."""
 
+import os
 import threading
 import time
 
@@ -33,7 +34,7 @@ def test_the_gradients_of_bags_give_the_bits_of_those_of_keys(cluster, create, k
                 pooled = bags({"a": torch.randint(ids, (50, 20)), "b": jagged})
                 pooled = torch.cat(list(pooled.values()))
                 pooled.backward(torch.randn_like(pooled))
-                (part,) = bags.sources[0].gradient.parts
+                (part,) = bags.sources[0].gradient.new.parts
                 assert type(part.array()) is _mneme.BagGradients
                 if reads_gradients:
                     sparse.clip_grad_value_(1e9)
@@ -113,7 +114,8 @@ def test_the_features_of_a_table_have_one_version(cluster, tmp_path):
             tables = dict.fromkeys(map(str, range(30)), client.table(name))
             options = {"mode": "mean", "joined": True, "pool_at_nodes": True}
             bags = mneme.torch.EmbeddingBagCollection(tables, **options)
-            request, until = {own: torch.randint(500, (2, 8)) for own in tables}, time.time() + 8
+            request = {own: torch.randint(500, (2, 8)) for own in tables}
+            until = time.time() + (20 if "MNEME_SOAK" in os.environ else 2)
             while time.time() < until:
                 assert bags(request).unique().tolist() in ([1], [2])
     finally:

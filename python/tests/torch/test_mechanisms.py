@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import pathlib
+import re
+import runpy
 from unittest import mock
 
 import mneme
 import mneme.torch
 import pytest
 import torch
-from mneme.torch import ranks, tensors
+from mneme.torch import private, ranks, tensors
 from torch import nn
 from torch.testing import assert_close
 
@@ -43,19 +46,56 @@ def test_the_parameters_of_a_trained_module_are_empty_and_warn_once(model):
     assert len(caught) == 1
 
 
+def test_freezing_a_parent_freezes_its_tables(create):
+    tables = nn.ModuleList(mneme.torch.Embedding(create(), freeze=own) for own in (False, True))
+    model = nn.ModuleDict({"tables": tables, "top": nn.Linear(4, 1)})
+
+    def trained():
+        return [own(IDS).requires_grad for own in tables]
+
+    model.tables.requires_grad_(False)
+    assert trained() == [False, False] and len(tables[0].table) == 0
+    with pytest.raises(ValueError, match=r"frozen.*requires_grad_\(True\)"):
+        mneme.torch.Optimizer(model)
+    model.requires_grad_(True)
+    assert trained() == [True, False]
+    model.requires_grad_(False)
+    tables[1].requires_grad_(True)
+    assert trained() == [False, True] and not model.top.weight.requires_grad
+
+
+def test_the_modules_work_without_any_private_name_of_torch(model, monkeypatch):
+    with mock.patch("operator.attrgetter", side_effect=AttributeError):
+        fallbacks = runpy.run_path(private.__file__)
+    for name, fallback in fallbacks.items():
+        if not name.startswith("__"):
+            monkeypatch.setattr(private, name, fallback)
+    sparse = mneme.torch.Optimizer(model)
+    model(IDS).sum().backward()
+    sparse.step()
+    assert (model[0][0].table.pull([0]) != 1).all()
+
+
+def test_only_one_file_has_private_names_of_torch():
+    known = r"_(parameters|buffers|version|schema|cdata|execution_engine|get_\w+_store)\b(?!\()"
+    for path in pathlib.Path(private.__file__).parent.rglob("*.py"):
+        found = re.search(rf"torch(\.\w+)*\._[^_]|\.{known}", path.read_text())
+        assert path.name == "private.py" or found is None, (path.name, found)
+
+
 def test_a_table_that_trains_among_frozen_parameters_warns(model):
     def step():
         model(IDS).sum().backward()
         sparse.step()
 
     sparse = mneme.torch.Optimizer(model)
-    model[0].requires_grad_(False)
+    model[0][1].requires_grad_(False)
     for is_trained in (False, True):
         model[0][0].requires_grad_(is_trained)
         step()
     model[0].requires_grad_(True)
     step()
-    model[0].requires_grad_(False)
+    model[0][1].requires_grad_(False)
     with pytest.warns(UserWarning, match="around it are frozen") as caught:
         step()
         step()

@@ -117,6 +117,28 @@ def test_a_collection_takes_weights_and_names_what_is_wrong(create):
             bags(features)
 
 
+@pytest.mark.parametrize("joined", [False, True])
+@pytest.mark.parametrize("strides", [None, [1, 3]])
+def test_a_collection_applies_inverse_indices(create, joined, strides):
+    table, inverse = create(dim=1), [[0, 0, 0], [0, 1, 2]] if strides else [[0, 0, 1], [1, 0, 1]]
+    table.push(range(5), np.arange(5.0), mode="assign")
+    features = types.SimpleNamespace(
+        keys=lambda: ["user", "item"],
+        values=lambda: torch.tensor([1, 2, 3, 4]),
+        lengths=lambda: torch.ones(4, dtype=torch.int64),
+        variable_stride_per_key=lambda: strides is not None,
+        stride_per_key=lambda: strides,
+        inverse_indices_or_none=lambda: (["user", "item"], torch.tensor(inverse)),
+    )
+    bags = mneme.torch.EmbeddingBagCollection({"item": table, "user": table}, joined=joined)
+    sparse, pooled = mneme.torch.Optimizer(bags, lr=1), bags(features)
+    pooled = pooled if joined else torch.cat(list(pooled.values()), 1)
+    assert pooled.T.tolist() == ([[2, 3, 4], [1, 1, 1]] if strides else [[4, 3, 4], [1, 1, 2]])
+    pooled.sum().backward()
+    sparse.step()
+    assert table.pull([1]) == (-2 if strides else -1)
+
+
 def test_bad_bags_are_refused_before_a_row_is_created(create):
     table = create()
     bag = mneme.torch.EmbeddingBag(table, include_last_offset=True)
@@ -236,6 +258,26 @@ def test_a_sealed_collection_opens_from_the_state_that_0_3_0_pickled(create):
     assert [(name, own[0, 0]) for name, own in pooled.items()] == [("a", 2), ("b", 1), ("c", 2)]
 
 
+def test_a_module_opens_from_what_offload_of_0_7_0_pickled(create):
+    table = create(default=1)
+    table.seal()
+    module = mneme.torch.Embedding(table)
+    module._puller, module._shape = mneme.torch.lookup.Puller(), torch.Size([5, 4])
+    old, new = (
+        b"mneme.torch.modules\nEmbedding\n",
+        b"mneme.torch.replacements\nOffloadedEmbedding\n",
+    )
+    assert old in (pickled := pickle.dumps(module, 2))
+    assert pickle.loads(pickled.replace(old, new))([1]).tolist() == [[1] * 4]
+
+
+def test_a_server_says_that_it_lacks_the_padding_row(create, caplog):
+    (table := create()).push([1], [[1.0] * 4], mode="assign")
+    for padding_idx in 0, 1:
+        mneme.torch.Embedding(table, padding_idx=padding_idx, freeze=True)(IDS)
+        assert ("reads as zeros" in caplog.text) == bool(padding_idx)
+
+
 def test_only_training_creates_and_changes_rows(create):
     table = create(key_type="string", init="constant:1", default=7)
     words = mneme.torch.Embedding(table, padding_idx="")
@@ -293,15 +335,6 @@ def test_an_empty_batch_takes_no_step(create):
 def test_ids_without_any_offset_give_no_rows(create):
     pooled = mneme.torch.EmbeddingBag(create(), mode="sum")(IDS, OFFSETS[:0])
     assert pooled.shape == (0, 4)
-
-
-def test_prefetched_rows_are_used_once_and_are_stale(create):
-    table = create(init="constant:1")
-    module = mneme.torch.Embedding(table)
-    module.prefetch(IDS)
-    module._puller._prefetched[0].calls[0].result()
-    table.push([3], [[5.0] * 4], mode="assign")
-    assert [module(ids)[0, 0].item() for ids in (IDS[:1], IDS, IDS)] == [5, 1, 5]
 
 
 def test_bad_arguments_are_named(create):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextvars
 import copy
+import dataclasses
 import gc
+import inspect
 import itertools
 import os
 import pickle
@@ -19,7 +22,7 @@ import mneme.torch
 import pytest
 import torch
 from mneme import _mneme
-from mneme.torch import deferred, publish_bundle, serve
+from mneme.torch import guesses, publish_bundle, serve
 from mneme.torch.attached import stores
 from test_bundles import until
 from torch import nn
@@ -62,12 +65,6 @@ class Tied(nn.Module):
         return torch.cat([self.head(last), last @ self.items.weight[1:].T], 1)
 
 
-@pytest.fixture(scope="module")
-def remote(cluster):
-    with mneme.connect(cluster.config, path="tcp", deadline=60) as client:
-        yield client
-
-
 def published(cluster, build, name=None, seed=0):
     """The name of a bundle with a new model, and the same model in plain torch."""
     torch.manual_seed(seed)
@@ -89,17 +86,9 @@ def pair(remote, features):
         yield served, features[1]
 
 
-@pytest.fixture
-def pulls(monkeypatch):
-    """The number of lookups in each call of the client."""
-    counts, look_up = [], _mneme.look_up
-    monkeypatch.setattr(_mneme, "look_up", lambda *own: counts.append(len(own[1])) or look_up(*own))
-    return counts
-
-
 def assert_same(found, wanted, case=None):
     found, wanted = (torch.utils._pytree.tree_leaves(own) for own in (found, wanted))
-    assert all(type(own) is torch.Tensor and "lookup" not in vars(own) for own in found), case
+    assert all(type(own) is torch.Tensor for own in found), case
     assert [own.dtype for own in found] == [own.dtype for own in wanted], case
     assert all(map(torch.equal, found, wanted)), case
 
@@ -107,12 +96,6 @@ def assert_same(found, wanted, case=None):
 def stacked(model, ids):
     rows = [own(ids[:, 0]) for own in (model.a, model.b, model.a)]
     return model.head(torch.stack([*rows, model.sums(ids), model.means(ids.int())]))
-
-
-def reshaped(model, ids):
-    first = model.a(ids[:, :1]).squeeze(1)
-    second = model.b(ids).view(first.shape[0], -1).float()
-    return first, second, torch.flatten(model.b.weight[ids], 1).unsqueeze(first.dim())
 
 
 def chained(model, ids):
@@ -127,7 +110,12 @@ def branched(model, ids):
 
 
 def reused_arguments(model, ids):
-    flat, offsets, weights, found = ids.flatten().clone(), torch.tensor([0, 1]), torch.ones(6), []
+    flat, offsets, weights, found = (
+        ids.flatten().clone(),
+        torch.tensor([0, 1]),
+        torch.ones(ids.numel()),
+        [],
+    )
     for _ in range(2):
         found += [model.a(flat), model.sums(flat, offsets, weights), model.means(flat, offsets)]
         flat += 1
@@ -149,22 +137,10 @@ def weighted_by_rows(model, ids):
     return functional.embedding_bag(ids, model.b.weight, mode="sum", per_sample_weights=weights)
 
 
-def outside_torch(model, ids):
-    rows = [model.a(ids) for _ in range(5)]
-    found = torch.as_tensor(rows[0]), torch.tensor(rows[1].tolist()), copy.deepcopy(rows[2])
-    return found, torch.from_numpy(rows[3].numpy()), torch.from_dlpack(rows[4])
-
-
-def past_torch_function(model, ids):
-    holder = torch.empty(0)
-    holder.data = model.a(ids)
-    return holder, model.b(ids).as_subclass(nn.Parameter).data, torch.Tensor(model.a(ids))
-
-
 def in_other_threads(model, ids):
-    rows = [model.a(ids + at) for at in range(8)]
     with ThreadPoolExecutor(4) as threads:
-        return [*threads.map(lambda own: own.flatten().exp(), rows)]
+        contexts = [contextvars.copy_context() for _ in range(8)]
+        return [*threads.map(lambda at: contexts[at].run(model.a, ids + at), range(8))]
 
 
 def caught(model, ids):
@@ -176,120 +152,210 @@ def caught(model, ids):
     return first + second
 
 
-def twice(rows: torch.Tensor, more: torch.Tensor):
-    return rows.add_(more)[0], more
+def by_columns(model, ids):
+    return [model.a(ids[:, 0]), model.b(ids[:, 1] + 5), model.sums(ids[:, 1:].int())]
 
 
-def scripted(model, ids):
-    return torch.jit.script(twice)(model.a(ids), model.b(ids))
+def after_one_hash(model, ids):
+    hashed = ids * 7 % ROWS
+    return [model.a(hashed[:, 0]), model.b(hashed[:, 1]), model.means(hashed[:, 2:])]
 
 
+def hashed_one_by_one(model, ids):
+    return [model.a(ids * 3 % ROWS), model.b(ids * 7 % ROWS), model.means(ids * 9 % ROWS)]
+
+
+def with_positions(model, ids):
+    return model.a(ids) + model.b(torch.arange(ids.shape[1])) + model.scalars(ids.T).transpose(0, 1)
+
+
+def jagged(model, ids):
+    flat, offsets = ids.flatten(), torch.tensor([0, int(ids[0, 0]) % 3])
+    return model.a(ids), model.means(flat, offsets), model.sums(flat, offsets, 2.0**flat)
+
+
+#: Each function, and the most pulls of a request to a warm model.
 CASES = [
-    (stacked, [5]),
-    (reshaped, [3]),
-    (chained, [2, 2]),
-    (branched, [1, 1, 1]),
-    (reused_arguments, [6]),
-    (changed_in_place, [2]),
-    (weighted_by_rows, [1, 1]),
-    (outside_torch, [5]),
-    (past_torch_function, [1, 1, 1]),
-    (in_other_threads, [8]),
-    (caught, [1, 2]),
-    (scripted, [2]),
-    (lambda model, ids: {"unused": [model.a(ids), model.sums(ids), model.b(ids[:0])]}, [3]),
-    (lambda model, ids: model.layer(model.a(ids)), [1]),
-    (lambda model, ids: model.layer.self_attn(*[model.a(ids)] * 3, need_weights=False)[0], [1]),
-    (lambda model, ids: functional.linear(model.a(ids), model.b.weight), [1]),
-    (lambda model, ids: torch.matmul(model.b.weight, model.a(ids[0, 0])), [1]),
+    (stacked, 1),
+    (by_columns, 1),
+    (after_one_hash, 1),
+    (with_positions, 1),
+    (jagged, 1),
+    (changed_in_place, 1),
+    (weighted_by_rows, 1),
+    (reused_arguments, 1),
+    (lambda model, ids: [model.score(ids), model.score(ids + 1)], 1),
+    (lambda model, ids: functional.linear(model.a(ids), model.b.weight), 1),
+    (chained, 2),
+    (branched, 2),
+    (hashed_one_by_one, 3),
+    (caught, 4),
+    (in_other_threads, 8),
 ]
 
 
-@pytest.mark.parametrize("mode", [torch.enable_grad, torch.inference_mode])
-def test_lookups_wait_for_the_first_use_and_keep_their_bits(pair, pulls, mode):
+def requests(count, seed=0):
+    generator = torch.Generator().manual_seed(seed)
+    return [torch.randint(10, (2 + at % 3, 3), generator=generator) for at in range(count)]
+
+
+def warm(model, *first):
+    for ids in requests(4, seed=1):
+        model(*first, ids)
+
+
+@pytest.mark.parametrize(("function", "most"), CASES)
+def test_a_warm_model_joins_its_pulls_and_keeps_its_bits(pair, pulls, function, most):
     served, plain = pair
-    for function, counts in CASES:
+    for at, ids in enumerate(requests(12)):
         pulls.clear()
-        with mode():
-            assert_same(served(function, IDS), plain(function, IDS), function)
-        assert pulls == counts, function
+        with torch.inference_mode(at % 2 == 0):
+            assert_same(served(function, ids), plain(function, ids))
+        assert at < 6 or len(pulls) <= most
+
+
+@dataclasses.dataclass(slots=True)
+class Batch:
+    sparse: dict
+
+
+@pytest.mark.parametrize(
+    ("packed", "unpacked"),
+    [
+        (lambda ids: ids.float(), lambda own, at: own[:, at].long()),
+        (lambda ids: ids.tolist(), lambda own, at: torch.tensor(own)[:, at]),
+        (lambda ids: ids.numpy() + 2**40, lambda own, at: torch.from_numpy(own[:, at] % ROWS)),
+        (lambda ids: Batch(dict(enumerate(ids.T))), lambda own, at: own.sparse[at]),
+        (lambda ids: types.SimpleNamespace(ids=[ids]), lambda own, at: own.ids[0][:, at]),
+    ],
+)
+def test_ids_are_found_in_any_argument(pair, pulls, packed, unpacked):
+    def function(model, batch):
+        return [own(unpacked(batch, at)) for at, own in enumerate([model.a, model.b, model.a])]
+
+    for ids in requests(4):
+        pulls.clear()
+        assert_same(*(own(function, packed(ids)) for own in pair))
+    assert pulls == [3]
 
 
 def test_rows_in_place_are_read_at_once(cluster, features, pulls):
     served, plain = serve(Features, cluster, features[0]), features[1]
-
-    for function, _ in CASES:
-        assert_same(served(function, IDS), plain(function, IDS), function)
-    assert set(pulls) == {1}
-
-
-def test_lookups_that_never_share_a_pull_stop_waiting_until_a_new_branch(
-    remote, features, pulls, monkeypatch
-):
-    def product(model, ids, other, uses):
-        rows = model.a(ids)
-        waited.append(type(rows) is not torch.Tensor)
-        return (rows + 0 if uses else rows) * other(ids)
-
-    def ask(other, uses, times):
-        pulls.clear()
-        for _ in range(times):
-            served(lambda own, ids: product(own, ids, getattr(own, other), uses), IDS)
-
-    monkeypatch.setattr(deferred, "ALONE_STREAK", 5)
-    for other, counts in ("scalars", [1, 1, 2, 2, 2, 2]), ("b", [1] * 6 + [2, 2]):
-        served, waited = serve(Features, remote, features[0]), []
-        ask("b", True, 8)
-        assert waited == [True] * 7 + [False]
-        ask(other, False, 5)
-        assert pulls == counts
+    pulls.clear()
+    for ids in requests(3):
+        assert_same(served(stacked, ids), plain(stacked, ids))
+    assert pulls == [1] * 15
 
 
-def test_any_method_is_a_request_and_other_lookups_do_not_wait(pair, pulls):
+def test_computed_ids_are_named_once_and_not_searched_for_ever(pair, caplog, monkeypatch):
+    searches, search = [], guesses._search
+    monkeypatch.setattr(guesses, "SEARCHES", {1, 2, 4})
+    monkeypatch.setattr(guesses, "_search", lambda *own: searches.append(1) or search(*own))
+    for ids in requests(20):
+        pair[0](hashed_one_by_one, ids)
+    assert len(searches) == 2 * 3 and caplog.text.count("give serve that function as `ids`") == 1
+
+
+def test_a_function_gives_the_ids_that_cannot_be_guessed(remote, features, pulls):
+    def given(_, ids):
+        return {"a": ids * 3 % ROWS, "b": ids * 7 % ROWS, "means": ids * 9 % ROWS}
+
+    served = serve(Features, remote, features[0], ids=given)
+    for function, most in (hashed_one_by_one, 1), (stacked, 6):
+        for ids in requests(3):
+            pulls.clear()
+            assert_same(served(function, ids), features[1](function, ids))
+            assert len(pulls) <= most
+    with pytest.raises(TypeError, match="return a dict"):
+        serve(Features, remote, features[0], ids=lambda *_: [])(stacked, IDS)
+
+
+def test_any_public_method_is_a_request(pair, pulls):
     (model, _), plain = pair[0].current(), pair[1]
+    warm(model.score)
+    pulls.clear()
     assert_same(model.score(IDS), plain.score(IDS))
     assert_same(model.a(IDS), plain.a(IDS))
-    held = model(lambda own, ids: types.SimpleNamespace(rows=own.score(ids)), IDS)
-    assert_same(held.rows, plain.score(IDS))
-    assert pulls == [2, 1, 2]
+    assert pulls == [2, 1]
+    assert inspect.signature(model.forward) == inspect.signature(plain.forward)
 
 
-def test_a_call_that_uses_nothing_keeps_a_bounded_number_of_lookups(pair, pulls, monkeypatch):
-    monkeypatch.setattr(deferred, "WAITING_MAX", 2)
-    pair[0](lambda model, ids: [model.a(ids) for _ in range(5)], IDS)
-    assert pulls == [2, 2, 1]
+def test_a_copy_of_a_served_model_calls_its_own_modules(pair):
+    model = pair[0].current().model
+    for own in copy.copy(model), model._replicate_for_data_parallel():
+        own._modules = {**own._modules, "b": nn.Identity()}
+        assert own.score(IDS)[1] is IDS
 
 
 def test_an_error_ends_its_own_request_only(pair, pulls):
-    (served, plain), kept = pair, []
+    served, plain = pair
 
-    def failing(model, ids):
-        kept.append(model.a(ids))
-        raise KeyboardInterrupt
+    def guarded(model, ids):
+        if ids.max() > 2 * ROWS:
+            raise KeyboardInterrupt
+        return model.a(ids[:, 0]), model.b(ids[:, 1].clamp(max=ROWS - 1)), model.sums(ids[:, :1])
 
-    def with_wrong_offsets(model, ids):
-        return model.a(ids), model.sums(ids[0], torch.tensor([1]))
-
-    def going_on(model, ids):
-        right, wrong = with_wrong_offsets(model, ids)
-        for _ in range(2):
-            with pytest.raises(mneme.InvalidError, match="offsets"):
-                wrong.sum()
-        return right
-
+    warm(served, guarded)
     with pytest.raises(KeyboardInterrupt):
-        served(failing, IDS)
-    assert not pulls
-    with pytest.raises(mneme.InvalidError, match="offsets"):
-        served(with_wrong_offsets, IDS)
+        served(guarded, IDS + 2 * ROWS)
     with pytest.raises(mneme.OutOfRangeError):
-        served(stacked, -IDS)
-    with pytest.raises(RuntimeError, match=r"call its contiguous\(\)"):
-        served(lambda own, ids: torch.to_dlpack(own.a(ids)), IDS)
-    served(lambda own, ids: torch.to_dlpack(own.a(ids).contiguous()), IDS)
-    assert_same(served(going_on, IDS), plain.a(IDS))
-    assert_same(served(stacked, IDS), plain(stacked, IDS))
-    assert_same(kept[0] + 0, plain.a(IDS))
+        served(guarded, -IDS)
+    wrong = torch.tensor([[1, ROWS], [2, 3]])  # so that a guess is out of range
+    assert_same(served(guarded, wrong), plain(guarded, wrong))
+    pulls.clear()
+    assert_same(served(guarded, IDS), plain(guarded, IDS))
+    assert pulls == [3]
+
+
+def test_an_unavailable_table_takes_one_deadline(pair, monkeypatch):
+    def unavailable(uses, *_):
+        calls.append(len(uses))
+        raise mneme.DeadlineError("no answer")._with(table=uses[-1].table.name)
+
+    warm(pair[0], stacked)
+    calls = []
+    monkeypatch.setattr(_mneme, "look_up", unavailable)
+    with pytest.raises(mneme.DeadlineError):
+        pair[0](stacked, IDS)
+    assert calls == [5]
+
+
+class Counting(nn.Module):
+    def __init__(self, version):
+        super().__init__()
+        self.shown = mneme.torch.Embedding(version["shown"])
+        self.names = mneme.torch.Embedding(version["names"])
+
+    def forward(self, change, ids, names):
+        before = self.names(names), self.shown(ids)
+        change(self.shown.table, ids)
+        return *before, self.shown(ids), self.names(names[::-1])
+
+
+def test_lookups_of_mutable_tables_keep_their_order_with_changes(cluster, remote, pulls):
+    def pushed(table, ids):
+        table.push(ids, [[1.0]], mode="add")
+
+    with cluster.begin_bundle("counting", label="live") as new:
+        shown = cluster.create_table(f"{new.prefix}.shown", dim=1, init="constant:9")
+        names = cluster.create_table(f"{new.prefix}.names", dim=1, key_type="string")
+    served = serve(Counting, remote, "counting")
+    for at in range(4):
+        names.push([f"{at}"], [[at]], mode="assign")
+        pulls.clear()
+        found = served(lambda *_: None, torch.tensor([at]), [f"{at}"])
+        assert [own.item() for own in found] == [at, 0, 0, at]
+    assert pulls == [4] and len(shown) == 0
+    for change, wanted in [
+        (pushed, 1),
+        (lambda _, ids: pushed(shown, ids), 2),
+        (lambda table, ids: table.push_async(ids, [[1.0]], mode="add").result(), 3),
+        (lambda table, ids: remote.push_many({table.name: (ids, [[1.0]])}, mode="add"), 4),
+        (lambda _, ids: shown.erase(ids), 0),
+    ]:
+        shown.push([7], [[before := wanted - 1 if wanted else 5]], mode="assign")
+        found = served(change, torch.tensor([7]), ["1"])
+        assert [own.item() for own in found[1:3]] == [before, wanted]
 
 
 def test_gradients_reach_the_inputs_of_a_served_model(pair):
@@ -305,42 +371,27 @@ def test_gradients_reach_the_inputs_of_a_served_model(pair):
 def test_a_model_of_another_dtype_has_one_pull_too(remote, features, pulls, dtype):
     served, plain = serve(lambda: Features().to(dtype), remote, features[0]), features[1]
     plain = copy.deepcopy(plain).to(dtype)
+    warm(served, changed_in_place)
     pulls.clear()
-    with torch.inference_mode():
-        assert_same(served.current().model.score(IDS), plain.score(IDS))
     assert_same(served(changed_in_place, IDS), plain(changed_in_place, IDS))
-    assert pulls == [2, 2]
+    assert pulls == [2]
 
 
-def test_compiled_code_takes_lookups_that_wait(cluster, remote, pulls):
+def test_a_new_version_needs_neither_learning_nor_compiling(cluster, remote, pulls):
     def compiled(model):
         return torch.compile(model, backend="aot_eager")
 
-    def listed(model, ids):
-        return model.head(torch.cat([own(ids) for own in (model.a, model.b, model.a)]))
-
-    def in_one_graph(model, ids):
-        return product(model.a(ids), model.b(ids))
-
     torch.compiler.reset()
-    product = torch.compile(lambda a, b: (a * b, b), backend="aot_eager", fullgraph=True)
     name, plain = published(cluster, Features)
-    served, partly = serve(Features, remote, name, prepare=compiled), serve(Features, remote, name)
-    for ids in IDS, IDS[:1], IDS.repeat(2, 1):
-        for function in stacked, chained, branched, reshaped, changed_in_place:
-            assert_same(served(function, ids), plain(function, ids))
-        assert_same(partly(in_one_graph, ids)[0], plain.a(ids) * plain.b(ids))
-        assert pulls[-1] == 2
-    with pytest.raises(mneme.InvalidError, match="offsets"):
-        partly(lambda own, ids: product(own.a(ids[0]), own.sums(ids[0], ids[0])), IDS)
-    pulls.clear()
-    served(listed, IDS)
-    assert pulls[-1] == 3
-
+    served = serve(Features, remote, name, prepare=compiled)
+    for ids in IDS, IDS + 1:
+        assert_same(served(stacked, ids), plain(stacked, ids))
     _, plain = published(cluster, Features, name, seed=1)
     until(lambda: served.current().version.number == 2)
+    pulls.clear()
     with torch.compiler.set_stance("fail_on_recompile"):
-        assert_same(served(stacked, IDS), plain(stacked, IDS))
+        assert_same(served(stacked, IDS + 2), plain(stacked, IDS + 2))
+    assert pulls == [5]
 
 
 def test_threads_get_their_own_answers_while_the_version_switches(cluster, remote):
@@ -390,13 +441,14 @@ def test_a_server_that_attaches_by_itself_has_one_pull_and_keeps_its_class(clust
     name, plain = published(cluster, Towers)
     model = Towers()
     mneme.torch.attach(model, remote, remote.bundle(name).current(), serve=True)
+    warm(model.user.score)
     pulls.clear()
     assert_same(model.user.score(IDS), plain.user.score(IDS))
     assert pulls == [2] and Towers.kinds == ["towers"]
-    assert isinstance(model.user, Features) and "(user): Features(" in repr(model)
+    assert type(model.user) is Features and "(user): Features(" in repr(model)
     assert f"(a): Embedding(20, 4, padding_idx=0, table='{name}.1.user.a')" in repr(model)
     for own in copy.deepcopy(model), pickle.loads(pickle.dumps(model)), mneme.torch.detach(model):
-        assert type(own.user) is Features and repr(own) == repr(plain)
+        assert "score" not in vars(own.user) and repr(own) == repr(plain)
         assert_same(own.user.score(IDS), plain.user.score(IDS))
 
 
@@ -415,6 +467,7 @@ def test_the_modules_of_mneme_share_the_pull(remote, create, pulls):
     wanted = (model := Words(dict(zip(names, tables))))(words, IDS)
     publish_bundle(model, name := f"requests{next(_numbers)}", label="live")
     served = serve(Words, remote, name)
+    warm(served, words)
     pulls.clear()
     assert_same(served(words, IDS), wanted)
     assert pulls == [2]
@@ -445,25 +498,34 @@ def test_collections_share_the_pull_and_each_keeps_its_place_of_pooling(remote, 
     publish_bundle(model, name := f"requests{next(_numbers)}", label="live")
     model, version = serve(Sums, remote, name).current()
     wanted = Sums(version).eval()(ids)
+    warm(model)
     pulls.clear()
     assert_same(model(ids), wanted)
-    assert pulls == [2, 2]
+    assert len(pulls) == 1
 
 
-def test_attach_lets_the_nodes_pool_a_request(cluster, remote, features, monkeypatch):
-    model, version, look_up = Features(), remote.bundle(features[0]).current(), _mneme.look_up
-    mneme.torch.attach(model, remote, version, serve=True, pool_at_nodes=True)
-    calls = []
+def test_the_nodes_pool_the_bags_of_a_request(remote, features, monkeypatch):
+    def function(model, given):
+        ids, offsets = given
+        return model.a(ids), model.means(ids), model.sums(ids.flatten(), offsets)
+
+    served, calls, look_up = (
+        serve(Features, remote, features[0], pool_at_nodes=True),
+        [],
+        _mneme.look_up,
+    )
     monkeypatch.setattr(_mneme, "look_up", lambda *own: calls.append(own[5]) or look_up(*own))
-    found = model(lambda own, ids: (own.a(ids), own.means(ids)), IDS)
-    torch.testing.assert_close(found, (features[1].a(IDS), features[1].means(IDS)))
+    for at, ids in enumerate(requests(6)):
+        calls.clear()
+        given = ids.T, torch.tensor([0, at])
+        torch.testing.assert_close(served(function, given), features[1](function, given))
     assert calls == [True]
 
 
 UNDER_GEVENT = """
 from gevent import monkey
 monkey.patch_all()
-import sys, gevent, mneme.green, mneme.torch, torch
+import sys, threading, gevent, mneme.green, mneme.torch, torch
 from test_requests import IDS, Features, assert_same, chained
 from mneme import _mneme
 
@@ -487,7 +549,17 @@ def ask(mode):
     order.append("ends")
     return found
 
-neutral = state()
+def ask_while_rows_are_kept():
+    with mneme.green.holding(lock):
+        gevent.sleep(0)
+        assert state() == neutral
+
+def ask_for_the_lock():
+    with torch.inference_mode(), mneme.green.holding(lock):
+        assert torch.is_inference_mode_enabled()
+
+neutral, lock = state(), threading.Lock()
+gevent.joinall([*map(gevent.spawn, [ask_while_rows_are_kept, ask_for_the_lock])], raise_error=True)
 found = [own.get() for own in [gevent.spawn(ask, mode) for mode in modes]]
 assert order[:2] == ["begins"] * 2 and state() == neutral
 assert_same(found, [*map(ask, modes)])
@@ -546,5 +618,5 @@ def test_a_head_that_cannot_be_kept_warns(cluster):
     name, plain = published(cluster, Tied)
     model = serve(Tied, cluster, name, limit=100)
     with pytest.warns(UserWarning, match="each request reads the whole table"):
-        for _ in range(3):
-            assert_same(model(IDS), plain(IDS))
+        for _ in range(3):  # a product in pieces may round differently
+            torch.testing.assert_close(model(IDS), plain(IDS))

@@ -108,7 +108,7 @@ def test_an_exported_program_finds_its_tables_by_name(cluster, served, tmp_path,
     mneme.torch.use_client(None)
     monkeypatch.setenv("MNEME_CONFIG", cluster.config)
     assert torch.equal(loaded(ids), wanted)
-    mneme.torch.operators._open(name)._client.close()
+    mneme.torch.operators._open(name).table._client.close()
     mneme.torch.use_client(None)
 
 

@@ -364,19 +364,19 @@ def test_a_table_that_was_lost_is_loaded(server):
         assert table.pull([1]).item() == -2
 
 
-def test_a_restart_offloads_onto_a_lost_table_and_loads_it(server):
-    def offloaded():
+def test_a_restart_attaches_to_a_lost_table_and_loads_it(server):
+    def attached():
         rows = torch.nn.Embedding.from_pretrained(torch.randn(3, 2), padding_idx=0)
         model = torch.nn.Sequential(rows)
-        mneme.torch.offload(model, client, durability="memory")
+        mneme.torch.attach(model, client, "lost", durability="memory")
         return model
 
     with mneme.connect(server.config, deadline=60) as client:
-        model, ids = offloaded(), torch.arange(3)
+        model, ids = attached(), torch.arange(3)
         wanted = model(ids)
         mneme.torch.save(model, server.folder / "saved")
         server.restart()
-        model = offloaded()
+        model = attached()
         mneme.torch.load(model, server.folder / "saved")
         assert torch.equal(model(ids), wanted)
 

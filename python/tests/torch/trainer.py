@@ -157,13 +157,6 @@ def own_groups(client, prefix, rank):
     assert [table.pull([1]).item() for table in tables] == [-rank - 1] * (rank + 1)
 
 
-def offloaded(client, prefix, rank):
-    """The ranks have different weights. As with DistributedDataParallel, those of rank 0 count."""
-    model = nn.Sequential(nn.Embedding.from_pretrained(torch.full((2, 1), rank + 1.0)))
-    mneme.torch.offload(model, client, prefix)
-    assert model(torch.tensor(1)) == 1
-
-
 def sharded(rank, folder):
     """Each rank has half of a parameter, as with FSDP."""
     from torch.distributed import tensor
@@ -255,7 +248,6 @@ if __name__ == "__main__":
         for synchronous in (True, False):
             own_tables(client, prefix, int(rank), folder, synchronous)
         without_tables(client, prefix, int(rank), folder)
-        offloaded(client, prefix, int(rank))
         sharded(int(rank), folder)
         own_groups(client, prefix, int(rank))
         assert all(uneven(client, prefix, int(rank), synchronous=False))

@@ -15,7 +15,7 @@ torch.set_num_threads(1)
 
 def pytest_configure(config: pytest.Config) -> None:
     """The frameworks warn of much. Only mneme's own warnings are errors."""
-    for rule in ("ignore", "error:::mneme", r"error:.*(table '|offload|mneme\.torch)"):
+    for rule in ("ignore", "error:::mneme", r"error:.*(table '|mneme\.torch)"):
         config.addinivalue_line("filterwarnings", rule)
 
 

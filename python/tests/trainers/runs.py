@@ -2,7 +2,7 @@
 
 usage: runs.py CLIENT_TOML RANK FOLDER
 
-Each run returns its last weights. It takes a function that offloads its model or is `None`, the
+Each run returns its last weights. It takes a function that gives its model tables, or `None`, the
 folder of its checkpoints, and whether it resumes from the checkpoint in its middle.
 """
 
@@ -32,18 +32,36 @@ ROWS, CLIP, LR = 20, 0.05, 0.1
 IDS = torch.randint(ROWS, (16, 3), generator=torch.Generator().manual_seed(0))
 
 
-def offloader(client, prefix):
-    options = {"options": {"acc0": 0.1}, "durability": "memory"}
-    return functools.partial(mneme.torch.offload, client=client, prefix=prefix, **options)
+def replace_embeddings(model, client, prefix, **options):
+    """Puts modules of mneme in the place of a model's embeddings. A new table gets their rows."""
+    options = {"options": {"acc0": 0.1}, **options, "durability": "memory", "exist_ok": True}
+    is_first = not distributed.is_initialized() or distributed.get_rank() == 0
+    for name, old in list(model.named_modules()):
+        if isinstance(old, (nn.Embedding, nn.EmbeddingBag)):
+            (rows, dim), table = old.weight.shape, f"{prefix}.{name}"
+            is_new = table not in [own["name"] for own in client.list()]
+            if distributed.is_initialized():
+                distributed.barrier()
+            table = client.create_table(table, "dense", rows=rows, dim=dim, **options)
+            if is_first and is_new:
+                table.push(range(rows), old.weight.detach(), mode="assign")
+            kind = getattr(mneme.torch, type(old).__name__)
+            model.set_submodule(name, kind(table, padding_idx=old.padding_idx))
+    if distributed.is_initialized():
+        distributed.barrier()
+
+
+def with_tables(client, prefix):
+    return functools.partial(replace_embeddings, client=client, prefix=prefix)
 
 
 def adagrad(model):
     return torch.optim.Adagrad(model.parameters(), LR, initial_accumulator_value=0.1)
 
 
-def optimizers(model, offload):
+def optimizers(model, replace):
     optimizer = adagrad(model)
-    if offload:
+    if replace:
         optimizer = mneme.torch.CombinedOptimizer(optimizer, mneme.torch.Optimizer(model, LR))
     return optimizer, torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
 
@@ -58,13 +76,13 @@ def weights(model):
 
 
 class Model(lightning.LightningModule):
-    def __init__(self, offload, seed=0):
+    def __init__(self, replace, seed=0):
         super().__init__()
         torch.manual_seed(seed)
         self.user, self.items = nn.Embedding(ROWS, 4), nn.EmbeddingBag(ROWS, 4)
-        self.head, self.offload = nn.Linear(4, 1), offload
-        if offload:
-            offload(self)
+        self.head, self.replace = nn.Linear(4, 1), replace
+        if replace:
+            replace(self)
 
     def forward(self, ids):
         return (self.head(self.user(ids[:, 0]) * self.items(ids)) - ids[:, :1] / 9).square().mean()
@@ -76,12 +94,12 @@ class Model(lightning.LightningModule):
         self.log("distance", abs(self.current_epoch - 1.0), batch_size=1)
 
     def configure_optimizers(self):
-        return tuple([own] for own in optimizers(self, self.offload))
+        return tuple([own] for own in optimizers(self, self.replace))
 
 
-def in_lightning(offload, folder, resumes=False, **options):
+def in_lightning(replace, folder, resumes=False, **options):
     """The checkpoint of the second of four epochs is the best, and the only one that is kept."""
-    model = Model(offload, seed=int(resumes))
+    model = Model(replace, seed=int(resumes))
     saver = ModelCheckpoint(folder, "{epoch}", monitor="distance", save_last="link")
     options = {"gradient_clip_val": CLIP, "accumulate_grad_batches": 2, **options}
     if distributed.is_initialized():
@@ -89,7 +107,7 @@ def in_lightning(offload, folder, resumes=False, **options):
     trainer = lightning.Trainer(
         accelerator="cpu",
         max_epochs=4,
-        callbacks=[saver, *([mneme.lightning.Tables()] if offload else [])],
+        callbacks=[saver, *([mneme.lightning.Tables()] if replace else [])],
         logger=False,
         enable_progress_bar=False,
         **options,
@@ -101,17 +119,17 @@ def in_lightning(offload, folder, resumes=False, **options):
     return last, weights(model)
 
 
-def in_accelerate(offload, folder, resumes=False):
+def in_accelerate(replace, folder, resumes=False):
     """It keeps the last two of four checkpoints."""
     project = accelerate.utils.ProjectConfiguration(
         str(folder), automatic_checkpoint_naming=True, total_limit=2
     )
-    accelerator = (mneme.accelerate if offload else accelerate).Accelerator(
+    accelerator = (mneme.accelerate if replace else accelerate).Accelerator(
         cpu=True, gradient_accumulation_steps=2, project_config=project
     )
-    inner = Model(offload, seed=int(resumes))
+    inner = Model(replace, seed=int(resumes))
     model, optimizer, schedule, data = accelerator.prepare(
-        inner, *optimizers(inner, offload), DataLoader(IDS, 2)
+        inner, *optimizers(inner, replace), DataLoader(IDS, 2)
     )
     if resumes:
         accelerator.load_state(folder / "checkpoints/checkpoint_2")
@@ -129,7 +147,7 @@ def in_accelerate(offload, folder, resumes=False):
     return weights(inner)
 
 
-def in_trainer(offload, folder, resumes=False):
+def in_trainer(replace, folder, resumes=False):
     """A BERT. The second of four checkpoints is the best, which is kept and loaded at the end."""
     torch.manual_seed(int(resumes))
     sizes = {"hidden_size": 4, "intermediate_size": 4, "max_position_embeddings": 3}
@@ -137,8 +155,8 @@ def in_trainer(offload, folder, resumes=False):
         vocab_size=ROWS, num_hidden_layers=1, num_attention_heads=1, initializer_range=0.5, **sizes
     )
     model, last = transformers.BertForSequenceClassification(config), {}
-    if offload:
-        offload(model)
+    if replace:
+        replace(model)
 
     class KeepLast(transformers.TrainerCallback):
         def on_epoch_end(self, *_, **__):
@@ -160,7 +178,7 @@ def in_trainer(offload, folder, resumes=False):
         report_to=[],
     )
     data = [{"input_ids": ids, "labels": int(ids[0]) % 2} for ids in IDS]
-    trainer = (mneme.transformers if offload else transformers).Trainer(
+    trainer = (mneme.transformers if replace else transformers).Trainer(
         model,
         arguments,
         train_dataset=data,
@@ -180,10 +198,10 @@ def _step(folder):
 
 def compare(run, client, folder):
     """A run with tables ends as that in torch, and one that resumes ends with the same bits."""
-    offload = offloader(client, folder.name)
-    wanted, found = run(None, folder / "torch"), run(offload, folder / "mneme")
+    replace = with_tables(client, folder.name)
+    wanted, found = run(None, folder / "torch"), run(replace, folder / "mneme")
     assert_close(found, wanted, atol=1e-5, rtol=0)
-    assert_close(run(offload, folder / "mneme", resumes=True), found, atol=0, rtol=0)
+    assert_close(run(replace, folder / "mneme", resumes=True), found, atol=0, rtol=0)
     return found
 
 
@@ -203,7 +221,7 @@ if __name__ == "__main__":
     os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # unused: the group has a file
     os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"  # Trainer cannot load its optimizer to "cpu:0"
-    warnings.filterwarnings("error", r".*(table '|offload|mneme\.torch)")
+    warnings.filterwarnings("error", r".*(table '|mneme\.torch)")
     store = distributed.FileStore(f"{folder}/store", 2)
     distributed.init_process_group("gloo", store=store, rank=int(rank), world_size=2)
     main_process_saves_alone(f"{folder}/alone")

@@ -216,7 +216,7 @@ def test_an_adapter_saves_tables_of_any_size(attach, tmp_path, run, limit):
 
 def test_the_best_rows_come_with_the_best_dense_weights(attach, cluster, tmp_path):
     wanted = in_sentence_transformers(plain, tmp_path / "torch", adapts=True)
-    for at, move in enumerate((attach, runs.offloader(cluster, "best"))):
+    for at, move in enumerate((attach, runs.with_tables(cluster, "best"))):
         assert_close(
             in_sentence_transformers(move, tmp_path / str(at), adapts=True),
             wanted,
@@ -226,7 +226,9 @@ def test_the_best_rows_come_with_the_best_dense_weights(attach, cluster, tmp_pat
 
 
 def test_the_adapter_names_the_settings_that_tables_lack(cluster, tmp_path):
-    model = runs.Model(functools.partial(mneme.torch.offload, client=cluster, optimizer="adamw"))
+    model = runs.Model(
+        lambda own: runs.replace_embeddings(own, cluster, "w", optimizer="adamw", options={})
+    )
     given = arguments(transformers.TrainingArguments, tmp_path, weight_decay=0.3, adam_beta2=0.9)
     with pytest.warns(UserWarning, match="beta2 .* weight_decay .* mneme.torch.attach"):
         mneme.transformers.Trainer(model, given).create_optimizer()

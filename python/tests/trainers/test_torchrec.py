@@ -1,4 +1,4 @@
-"""TorchRec's own DLRM and collections, with and without `offload`."""
+"""TorchRec's own DLRM and collections, with and without tables."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 import torchrec
+from mneme import _mneme
 from torch import nn
 from torch.testing import assert_close
 from torchrec.models.dlrm import DLRM
@@ -56,77 +57,130 @@ def train(model, optimizers, clip, steps):
             optimizer.step()
 
 
-def test_dlrm_trains_stops_resumes_and_ends_as_in_torch(cluster, tmp_path):
-    def adagrad(model):
-        return torch.optim.Adagrad(model.parameters(), 0.1, initial_accumulator_value=0.1)
-
-    def offloaded(seed):
-        model = dlrm(seed)
-        tables = mneme.torch.offload(model, cluster, "dlrm", options={"acc0": 0.1})
-        state = {"dense": adagrad(model), "sparse": mneme.torch.Optimizer(model, 0.1)}
-        return model, tables, state
-
-    def clip(most, parameters):
-        return nn.utils.clip_grad_norm_(parameters, most)
-
-    local = dlrm(0)
-    train(local, {"dense": adagrad(local)}, clip, range(20))
-    model, tables, state = offloaded(0)
-    assert type(model.sparse_arch.embedding_bag_collection) is mneme.torchrec.EmbeddingBagCollection
-    train(model, state, state["sparse"].clip_grad_norm_, range(10))
-    mneme.torch.save(model, tmp_path, state)
-    train(model, state, state["sparse"].clip_grad_norm_, range(10, 13))
-    model, tables, state = offloaded(1)
-    mneme.torch.load(model, tmp_path, state)
-    train(model, state, state["sparse"].clip_grad_norm_, range(10, 20))
-    found = {f"{name}.weight": table.pull(np.arange(ROWS)) for name, table in tables.items()}
-    found = {name: torch.from_numpy(rows) for name, rows in found.items()}
-    found.update(mneme.torch.dense_state_dict(model))
-    assert_close(found, dict(local.state_dict()), atol=1e-5, rtol=0)
+def adagrad(model):
+    return torch.optim.Adagrad(model.parameters(), 0.1, initial_accumulator_value=0.1)
 
 
-@pytest.mark.parametrize("case", ["weighted", "shared feature", "variable batch", "filtered"])
-def test_an_offloaded_collection_gives_the_same_outputs(cluster, case):
+def with_tables(bags, client, prefix):
+    """The collection of mneme that has the rows of one of TorchRec."""
+    options = {"rows": ROWS, "dim": 4, "options": {"acc0": 0.1}, "durability": "memory"}
+    tables = []
+    for name, bag in bags.embedding_bags.items():
+        tables.append(client.create_table(f"{prefix}.{name}", "dense", **options))
+        tables[-1].push(range(ROWS), bag.weight.detach(), mode="assign")
+    configs = bags.embedding_bag_configs()
+    return mneme.torchrec.EmbeddingBagCollection(configs, tables, bags.is_weighted())
+
+
+@pytest.fixture(scope="module")
+def remote(cluster):
+    with mneme.connect(cluster.config, path="tcp", deadline=60) as client:
+        yield client
+
+
+@pytest.fixture
+def pulls(monkeypatch):
+    """The number of tables in each call that reads rows."""
+    counts, look_up = [], _mneme.look_up
+
+    def counted(*arguments):
+        counts.extend([len(arguments[0])] * (arguments[4] is None))
+        return look_up(*arguments)
+
+    monkeypatch.setattr(_mneme, "look_up", counted)
+    return counts
+
+
+def test_dlrm_is_trained_published_and_served_with_one_pull_each(remote, pulls):
+    local, model = dlrm(0), dlrm(0)
+    mneme.torch.attach(model, remote, "dlrm", durability="memory")
+    for own in local, model:
+        train(own, {"dense": adagrad(own)}, clip, range(10))
+    assert pulls == [2] * 10
+    assert_close(copy.deepcopy(model).state_dict(), local.state_dict(), atol=1e-5, rtol=0)
+
+    mneme.torch.publish_bundle(model, "ranker", label="live")
+    with mneme.torch.serve(lambda: dlrm(1), remote, "ranker@live") as served:
+        for seed in range(6):
+            request = torch.randn(1 + seed, 2), jagged(seed, 3 + 3 * seed)
+            pulls.clear()
+            assert_close(served(*request), local(*request), atol=1e-5, rtol=0)
+        assert len(pulls) == 1
+
+
+def clip(most, parameters):
+    return nn.utils.clip_grad_norm_(parameters, most)
+
+
+@pytest.mark.parametrize("is_prefetched", [False, True])
+def test_hashed_collections_create_their_rows_in_the_one_pull(remote, pulls, is_prefetched):
+    configs = [torchrec.EmbeddingConfig(2**40, 4, f"t{key}", feature_names=[key]) for key in KEYS]
+    model = torchrec.EmbeddingCollection(configs, device=torch.device("meta"))
+    prefix, batches = f"hashed-{is_prefetched}", [jagged(seed, 12) for seed in range(3)]
+    tables = mneme.torch.attach(model, remote, prefix, kind="hashed", init="constant:1")
+    given = mneme.torch.prefetch(model, batches, lambda own: {"": own})
+    for features in given if is_prefetched else batches:
+        pulls.clear()
+        assert all(own.values().eq(1).all() for own in model(features).values())
+    assert len(pulls) == 1
+    for key, table in zip(KEYS, tables.values()):
+        assert len(table) == len(torch.cat([own[key].values() for own in batches]).unique())
+
+
+def test_an_attached_dlrm_goes_on_from_the_checkpoint_of_a_collection_of_mneme(cluster, tmp_path):
+    """`offload` of the releases up to 0.7.0 has made such collections."""
+    local, old, new = dlrm(0), dlrm(0), dlrm(1)
+    arch = old.sparse_arch
+    arch.embedding_bag_collection = with_tables(arch.embedding_bag_collection, cluster, "old")
+    state = {"dense": adagrad(old), "sparse": mneme.torch.Optimizer(old, 0.1)}
+    train(old, state, state["sparse"].clip_grad_norm_, range(5))
+    mneme.torch.save(old, tmp_path, state)
+    mneme.torch.attach(new, cluster, "new", durability="memory")
+    mneme.torch.load(new, tmp_path)
+    train(local, {"dense": (optimizer := adagrad(local))}, clip, range(5))
+    assert_close(copy.deepcopy(new).state_dict(), local.state_dict(), atol=1e-5, rtol=0)
+    for model, own in (local, optimizer), (new, adagrad(new)):
+        train(model, {"dense": own}, clip, [5])
+    bags = [own.sparse_arch.state_dict() for own in (copy.deepcopy(new), local)]
+    assert_close(*bags, atol=1e-5, rtol=0)
+
+
+@pytest.mark.parametrize("case", ["weighted", "shared feature", "variable batch"])
+def test_collections_give_the_same_outputs(remote, pulls, case):
     features = (["a", "b"], ["b"]) if case == "shared feature" else (["a"], ["c", "b"])
-    local = nn.Sequential(collection(features, is_weighted=case == "weighted"))
-    remote, given = copy.deepcopy(local), jagged(0)
+    local, given = collection(features, is_weighted=case == "weighted"), jagged(0)
     if case == "variable batch":
         inverse = KEYS, torch.tensor([[0, 1, 1], [0, 0, 0], [2, 1, 0]])
         given = jagged(0, 6, stride_per_key_per_rank=[[2], [1], [3]], inverse_indices=inverse)
-    picks = (lambda name, _: name.endswith("t1")) if case == "filtered" else None
-    mneme.torch.offload(remote, cluster, case.replace(" ", "-"), filter=picks)
-    assert isinstance(remote[0], mneme.torchrec.EmbeddingBagCollection) == (case != "filtered")
-    found, wanted = remote(given), local(given)
-    assert (found.keys(), found.length_per_key()) == (wanted.keys(), wanted.length_per_key())
-    assert_close(found.values(), wanted.values())
-    assert remote[0].is_weighted() == local[0].is_weighted() and remote[0].device == local[0].device
-    assert [config.name for config in remote[0].embedding_bag_configs()] == ["t0", "t1"]
-    assert remote[0].embedding_bags["t1"].weight.shape == (ROWS, 4)
-    if case != "filtered":
-        with pytest.raises(RuntimeError, match="freeze together"):
-            remote[0].embedding_bags["t1"].weight.requires_grad = False
+    prefix, attached, wanted = case.replace(" ", "-"), copy.deepcopy(local), local(given)
+    mneme.torch.attach(attached, remote, prefix, durability="memory")
+    own = with_tables(local, remote, f"{prefix}-own")
+    for found in attached(given), own(given):
+        assert (found.keys(), found.length_per_key()) == (wanted.keys(), wanted.length_per_key())
+        assert_close(found.values(), wanted.values())
+    assert pulls == [2, 2]
+    assert own.is_weighted() == local.is_weighted() and own.device == local.device
+    assert own.embedding_bags["t1"].weight.shape == (ROWS, 4)
 
 
 def test_dlrm_compiles_into_one_graph_for_serving(cluster):
     local, features = dlrm(0).eval(), torch.randn(BATCH, 2)
-    remote = copy.deepcopy(local)
-    mneme.torch.offload(remote, cluster, "compiled")
-    compiled = torch.compile(remote, fullgraph=True, backend="aot_eager")
+    arch = (remote := copy.deepcopy(local)).sparse_arch
+    arch.embedding_bag_collection = with_tables(arch.embedding_bag_collection, cluster, "graph")
+    compiled = torch.compile(remote.eval(), fullgraph=True, backend="aot_eager")
     with torch.no_grad():
         for seed in range(3):
             assert_close(compiled(features, jagged(seed)), local(features, jagged(seed)))
 
 
 def test_a_collection_on_the_meta_device_keeps_its_distribution(cluster):
-    def offloaded(prefix, **options):
-        model = nn.Sequential(collection(device=torch.device("meta"), **options))
-        return list(mneme.torch.offload(model, cluster, prefix).values())
+    def attached(prefix, **options):
+        model = collection(device=torch.device("meta"), **options)
+        return list(mneme.torch.attach(model, cluster, prefix).values())
 
-    first, second = (table.pull(np.arange(ROWS)) for table in offloaded("meta"))
+    first, second = (table.pull(np.arange(ROWS)) for table in attached("meta"))
     assert 0.9 < np.abs(first).max() * ROWS**0.5 <= 1 and (first != second).all()
-    attached = mneme.torch.attach(collection(device=torch.device("meta")), cluster, "attached")
-    assert all(table.describe()["init"].startswith("uniform") for table in attached.values())
-    xavier = offloaded("xavier", init_fn=nn.init.xavier_normal_)[0].describe()["init"]
+    xavier = attached("xavier", init_fn=nn.init.xavier_normal_)[0].describe()["init"]
     assert xavier.startswith("normal:0:0.2425")
-    with pytest.raises(mneme.InvalidError, match="give offload an init"):
-        offloaded("truncated", init_fn=nn.init.trunc_normal_)
+    with pytest.raises(mneme.InvalidError, match="give attach an init"):
+        attached("truncated", init_fn=nn.init.trunc_normal_)

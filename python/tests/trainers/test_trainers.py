@@ -30,37 +30,37 @@ def test_lightning(cluster, tmp_path):
     folder = tmp_path / "mneme"
     assert [path.name for path in folder.glob("epoch*.mneme")] == ["epoch=1.ckpt.mneme"]
     (folder / "link.ckpt").symlink_to("epoch=1.ckpt")
-    offload = runs.offloader(cluster, "loaded")
+    replace = runs.with_tables(cluster, "loaded")
     with pytest.raises(RuntimeError, match=r"call mneme\.lightning\.load"):
-        runs.Model.load_from_checkpoint(folder / "link.ckpt", strict=False, offload=offload)
-    model = runs.Model(offload, seed=2)
+        runs.Model.load_from_checkpoint(folder / "link.ckpt", strict=False, replace=replace)
+    model = runs.Model(replace, seed=2)
     mneme.lightning.load(model, folder / "link.ckpt")
     assert_close(runs.weights(model), best, atol=0, rtol=0)
     with pytest.raises(RuntimeError, match=r"mneme\.lightning\.Tables"):
         model.state_dict()
     for module in (model.user, model.items):
         module.table.seal()
-    served = runs.Model.load_from_checkpoint(folder / "link.ckpt", offload=offload)
+    served = runs.Model.load_from_checkpoint(folder / "link.ckpt", replace=replace)
     assert_close(runs.weights(served), best, atol=0, rtol=0)
 
 
 @pytest.mark.parametrize("case", ["value", "overflow"])
 def test_lightning_clips_by_value_and_skips_overflows(cluster, tmp_path, case):
-    def run(offload, folder):
+    def run(replace, folder):
         if case == "value":
-            return runs.in_lightning(offload, folder, gradient_clip_algorithm="value")
+            return runs.in_lightning(replace, folder, gradient_clip_algorithm="value")
         scaler = torch.amp.GradScaler("cpu", init_scale=2.0**20)
         precision = lightning.pytorch.plugins.MixedPrecision("16-mixed", "cpu", scaler)
-        found = runs.in_lightning(offload, folder, plugins=[precision])
+        found = runs.in_lightning(replace, folder, plugins=[precision])
         assert 2**5 < scaler.get_scale() < 2**20
         return found
 
-    found = run(runs.offloader(cluster, case), tmp_path / "mneme")
+    found = run(runs.with_tables(cluster, case), tmp_path / "mneme")
     assert_close(found, run(None, tmp_path / "torch"), atol=1e-5, rtol=0)
 
 
 def test_lightning_replaces_a_checkpoint_and_leaves_that_of_a_link(cluster, tmp_path):
-    model = runs.Model(runs.offloader(cluster, "replaced"))
+    model = runs.Model(runs.with_tables(cluster, "replaced"))
     trainer = lightning.Trainer(
         callbacks=[mneme.lightning.Tables()], max_steps=1, logger=False, enable_checkpointing=False
     )
@@ -89,7 +89,7 @@ def test_trainer(cluster, tmp_path):
     assert sorted(path.parents[1].name for path in kept) == ["checkpoint-16", "checkpoint-8"]
     folder = tmp_path / "mneme/checkpoint-8"
     model = transformers.BertForSequenceClassification.from_pretrained(folder)
-    runs.offloader(cluster, "pretrained")(model)
+    runs.with_tables(cluster, "pretrained")(model)
     mneme.torch.load(model, folder / "mneme")
     assert_close(runs.weights(model), best, atol=0, rtol=0)
 
@@ -116,7 +116,7 @@ def test_two_ranks_in_each_framework(cluster, tmp_path):
 
 @pytest.mark.parametrize("framework", ["lightning", "accelerate", "transformers"])
 def test_a_checkpoint_from_before_an_erasure_needs_its_keys(cluster, tmp_path, framework):
-    model = runs.Model(runs.offloader(cluster, tmp_path.name))
+    model = runs.Model(runs.with_tables(cluster, tmp_path.name))
     users, file = model.user.table, tmp_path / "saved.ckpt"
 
     def adapter(**options):

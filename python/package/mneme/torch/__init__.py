@@ -7,7 +7,7 @@ modules `Embedding`, `EmbeddingBag` and `EmbeddingBagCollection` take tables of 
 `Optimizer` trains those. `publish_bundle` ships a whole model, and `serve` follows it in a server.
 
 A lookup pulls the rows of its batch, and a step pushes their gradients. The rest of the package
-does not import torch. This part is tested with torch 2.13 and 2.16, and `attach` also with 2.10.
+does not import torch. This part is tested with torch 2.13, and `attach` also with 2.10.
 """
 
 try:
@@ -19,13 +19,13 @@ except ModuleNotFoundError as _error:
 
 from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.models import attach, detach
+from mneme.torch.batches import prefetch
 from mneme.torch.bundles import ModelVersion, Served, publish_bundle, serve
 from mneme.torch.checkpoint import load, save
 from mneme.torch.collection import EmbeddingBagCollection
 from mneme.torch.combined import CombinedOptimizer
 from mneme.torch.engram import Engram
 from mneme.torch.modules import Embedding, EmbeddingBag, dense_state_dict
-from mneme.torch.offloading import offload
 from mneme.torch.operators import use_client
 from mneme.torch.optimizer import Optimizer
 from mneme.torch.places import flush
@@ -47,7 +47,7 @@ __all__ = [
     "detach",
     "flush",
     "load",
-    "offload",
+    "prefetch",
     "publish_bundle",
     "save",
     "serve",

@@ -19,15 +19,24 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from mneme import bundles
+from mneme import bundles, green
 from mneme.bundles import BundleVersion, Follower, Names
 from mneme.client import Client
 from mneme.errors import InvalidError, NoTableError, NotFiniteError, NotPermittedError, PushError
 from mneme.table import Table
-from mneme.torch import deferred, extra_state, fence, modules, naming, places
+from mneme.torch import (
+    batches,
+    constants,
+    extra_state,
+    fence,
+    modules,
+    naming,
+    places,
+    private,
+    requests,
+)
 from mneme.torch import weights as stored
-from mneme.torch.attached import private
-from mneme.torch.attached.models import attach
+from mneme.torch.attached.models import attach, wrap_requests
 from mneme.torch.attached.stores import Rows
 from mneme.torch.attached.weight import rows_of
 from mneme.torch.lookup import Source
@@ -164,7 +173,7 @@ def _tables(model: nn.Module, prefix: str) -> dict[str, Table]:
 def _buffers(model: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
     """The buffers that a `state_dict` leaves out: the stored name, the module and the attribute."""
     for path, module in model.named_modules():
-        for own in module._non_persistent_buffers_set:
+        for own in private.unsaved_buffers(module):
             if getattr(module, own) is not None:
                 yield f"{_MORE}{plain_name(model, path)}.{own}", module, own
 
@@ -188,6 +197,7 @@ def _rows_of_weights(model: nn.Module, given: Tensors | None, limit: int, force:
                 raise NotFiniteError(f"{line}: give force=True if that is meant")
             _log.warning("%s, and is published because of force=True", line)
     metadata = {_ATTACHED: json.dumps(sorted(_paths(model).values()))}
+    more |= constants.of(model, limit)
     if sum(own.nbytes for own in state.values()) <= limit:
         return stored.to_rows(state | more, metadata)
     _log.warning("the dense weights are over %d B: give them to each server's serve()", limit)
@@ -208,24 +218,30 @@ class Served(Generic[M]):
     """
 
     def __init__(
-        self, bundle: bundles.Bundle, load: Callable[[BundleVersion], Any], fallback: bool = False
+        self,
+        bundle: bundles.Bundle,
+        load: Callable[[BundleVersion], tuple[nn.Module, Any]],
+        fallback: bool = False,
     ) -> None:
+        """`load` returns the model of a version, and what is called in its place."""
         self._name, self._load = bundle._name, load
         #: Both are `None` once it is closed.
         self._bundle: bundles.Bundle | None = bundle
         self._current: ModelVersion[M] | None = None
+        #: The modules that have been loaded and not released, the newest last.
+        self._models: list[nn.Module] = []
         #: The version that could not be loaded, why, the time of the next try, and the wait for it.
         self._failed: tuple[int, str, float, float] | None = None
         version = bundle.current()
         try:
-            self._current = ModelVersion(load(version), version)
+            self._switch_to(version)
         except Exception as error:  # the program's own code runs here
             earlier = _earlier(bundle, version)
             if earlier is not None and not fallback and isinstance(error, InvalidError):
                 error.args = (f"{error}; or give fallback=True to start from {earlier.number}",)
             if earlier is None or not fallback:
                 raise
-            self._current = ModelVersion(load(earlier), earlier)
+            self._switch_to(earlier)
             self._note_failure(version, earlier, error, RETRY_S[0])
         #: Lets one thread of a forked child load the model. A parent's lock might be held for good.
         self._first_calls: dict[int, threading.Lock] = {}
@@ -254,6 +270,18 @@ class Served(Generic[M]):
         open. The end of a `with` calls it.
         """
         self._bundle = self._current = None
+        self._release(keep=0)
+
+    def _switch_to(self, version: BundleVersion) -> None:
+        model, prepared = self._load(version)
+        self._models.append(model)
+        self._current, self._failed = ModelVersion(prepared, version), None
+        self._release(keep=1)
+
+    def _release(self, keep: int) -> None:
+        with contextlib.suppress(IndexError):  # `close` may run beside the follower
+            while len(self._models) > keep:
+                requests.release(self._models.pop(0))
 
     def _closed(self) -> InvalidError:
         return InvalidError(f"the served model '{self._name}' is closed: call serve again")
@@ -261,7 +289,7 @@ class Served(Generic[M]):
     def current(self) -> ModelVersion[M]:
         """The model for one request, and its version. Only the first call after a fork does I/O."""
         if not self._follower.is_started():  # a forked child, whose model may be old by now
-            with self._first_calls.setdefault(os.getpid(), threading.Lock()):
+            with green.holding(self._first_calls.setdefault(os.getpid(), threading.Lock())):
                 if not self._follower.is_started():
                     self._follow()
                     self._follower.start()
@@ -288,11 +316,11 @@ class Served(Generic[M]):
         if (version.number, version._ids) == (old.number, old._ids) or time.monotonic() < due:
             return
         try:
-            self._current, self._failed = ModelVersion(self._load(version), version), None
+            self._switch_to(version)
         except Exception as error:  # the program's own code runs here
             self._note_failure(version, old, error, min(2 * wait, RETRY_S[1]))
         if self._bundle is None:  # it was closed during the load
-            self._current = None
+            self.close()
 
     def _note_failure(
         self, version: BundleVersion, old: BundleVersion, error: Exception, wait: float
@@ -337,6 +365,8 @@ def serve(
     limit: int = 256 << 20,
     fallback: bool = False,
     wait: float = 0,
+    ids: Callable[..., batches.IdsByModule] | None = None,
+    pool_at_nodes: bool = False,
 ) -> Served[M]:
     """The model of "ranker@5000", or one that follows "ranker@live" and swaps between requests.
 
@@ -344,9 +374,11 @@ def serve(
     gets the `BundleVersion`, for its note or its tables. The model then gets that version's rows
     and dense weights, in its own dtypes, and is in `eval()` mode without gradients.
     `prepare(model)` may warm it, or return what is called instead, as `torch.compile` does. `limit`
-    is that of `attach`.
+    and `pool_at_nodes` are those of `attach`.
 
-    The lookups that a call of the model makes before it uses any of their results are one pull.
+    From its first requests the model learns where the ids lie among the arguments, and then makes
+    one pull for each. If it computes its ids, give `ids`: it takes the arguments of `forward`, and
+    returns the ids by module, as the function of `prefetch` does.
 
     A version that has no dense weights needs `weights`: a `state_dict`, or a function that returns
     that of a version. They are checked against the version's checksum, if it has one.
@@ -356,6 +388,7 @@ def serve(
     instead, if that has a lower number. Later versions are loaded in a thread. If one fails, the
     old model serves on, the logger `mneme` and `fault` say why, and it is tried again.
     """
+    private.check()
     naming.check_arguments(client, name, None)
     if isinstance(build, nn.Module) or not callable(build):
         raise TypeError("build must be a class or function that makes a new model each time")
@@ -365,16 +398,45 @@ def serve(
             "as a function of the version"
         )
 
-    def load(version: BundleVersion) -> Any:
-        with _WithoutRows():
-            model = build(version) if _needs_argument(build) else build()
-        if not isinstance(model, nn.Module):
-            raise TypeError(f"build has returned {model!r:.60}, which is not an nn.Module")
-        _load(model, client, version, weights, torch.device(device), limit)
-        prepared = None if prepare is None else prepare(model)
-        return prepared if callable(prepared) else model
+    # "cuda" means the caller's GPU, which the thread that loads later versions does not know.
+    device, plans = torch.empty(0, device=device).device, requests.Plans()
+    is_on_gpu = device.type == "cuda"
+    gpu = device.index if is_on_gpu else -1
+    if not is_on_gpu and torch.cuda.is_initialized():
+        gpu = torch.cuda.current_device()
+    options = {"limit": limit, "pool_at_nodes": pool_at_nodes}
+
+    def add_ids(prefetch: Any, model: nn.Module, /, *arguments: Any, **named: Any) -> None:
+        assert ids is not None
+        batches.add_ids(prefetch, model, ids(*arguments, **named), lambda _: False)
+
+    def load(version: BundleVersion) -> tuple[nn.Module, Any]:
+        with torch.cuda.device(gpu), contextlib.ExitStack() as undo:
+            with _WithoutRows():
+                model = build(version) if _needs_argument(build) else build()
+            if not isinstance(model, nn.Module):
+                raise TypeError(f"build has returned {model!r:.60}, which is not an nn.Module")
+            _claim(model)
+            undo.callback(requests.release, model)
+            _load(model, client, version, weights, device, options)
+            of_mneme = {own: own.sources for _, own in modules.table_modules(model)}
+            wrap_requests(model, of_mneme, {} if ids is None else {model: add_ids}, plans)
+            requests.probe(source for own in of_mneme.values() for source in own)
+            prepared = None if prepare is None else prepare(model)
+            if is_on_gpu:
+                # Requests may run on any stream. They must neither read weights that are still
+                # being copied, nor have them freed under their queued work.
+                torch.cuda.synchronize(device)
+                weakref.finalize(model, _wait_for_gpu, device, os.getpid()).atexit = False
+            undo.pop_all()
+        return model, prepared if callable(prepared) else model
 
     return Served(_when_published(client, name, wait), load, fallback)
+
+
+def _wait_for_gpu(device: torch.device, process: int) -> None:
+    if process == os.getpid():
+        torch.cuda.synchronize(device)
 
 
 class _WithoutRows(torch.overrides.TorchFunctionMode):
@@ -399,11 +461,10 @@ def _needs_argument(build: Callable[..., Any]) -> bool:
 
 
 def _load(
-    model: nn.Module, client: Client, version: BundleVersion, given: Any, device: Any, limit: int
+    model: nn.Module, client: Client, version: BundleVersion, given: Any, device: Any, options: Any
 ) -> None:
     """Gives a new model the rows and weights of a version."""
     about = f"{version._bundle}@{version.number}"
-    _claim(model)
     has_table = stored.TABLE in version
     tensors, metadata = stored.fetch(version[stored.TABLE]) if has_table else ({}, {_LEFT_OUT: ""})
     more = {name: tensors.pop(name) for name in [*tensors] if name.startswith(_MORE)}
@@ -419,7 +480,7 @@ def _load(
         return has_rows or not (is_unknown or f"{path}.weight".lstrip(".") in tensors)
 
     if any(is_in_table(*own) for own in embeddings(model)):
-        attach(model, client, version, serve=True, filter=is_in_table, limit=limit)
+        attach(model, client, version, serve=True, filter=is_in_table, **options)
     attached = [*places.attached(model).values()]
     weakref.finalize(model, _release, attached).atexit = False
     if unused := set(json.loads(metadata.get(_ATTACHED, "[]"))) - {*_paths(model).values()}:
@@ -444,14 +505,9 @@ def _load(
     for name, module, own in _buffers(model):
         if name in more:
             setattr(module, own, more[name].to(device, getattr(module, own).dtype, copy=True))
+    constants.assign(model, more)
     _refuse_meta(model)
     model.to(device).eval().requires_grad_(False)
-    served = [own for _, own in embeddings(model) if rows_of(private.own_parameter(own, "weight"))]
-    of_mneme = [own for _, own in modules.table_modules(model)]
-    deferred.group_lookups(model, {*served, *of_mneme})
-    for module in of_mneme if len(served) + len(of_mneme) > 1 else ():
-        module._shares_pulls = True
-        deferred.probe(module.sources)
 
 
 def _claim(model: nn.Module) -> None:
@@ -459,7 +515,7 @@ def _claim(model: nn.Module) -> None:
     stateful = {
         path or type(own).__name__: own
         for path, own in model.named_modules()
-        if own._parameters or own._buffers
+        if private.has_own_state(own)
     }
     for path in (path for path, own in stateful.items() if own in _loaded):
         raise InvalidError(

@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from mneme import files
+from mneme import files, writes
 from mneme.client import Client
 from mneme.errors import FileError, InvalidError, MnemeError, PushError, TableStateError
 from mneme.torch import fence, places
@@ -30,11 +30,11 @@ from mneme.torch.attached.weight import attached
 from mneme.torch.combined import sparse_of
 from mneme.torch.extra_state import is_extra
 from mneme.torch.lookup import Source
-from mneme.torch.modules import dense_only, dense_state_dict, table_modules
+from mneme.torch.modules import dense_only, dense_state_dict
 from mneme.torch.pushes import Pusher, unfinished
 from mneme.torch.ranks import Ranks, together
 from mneme.torch.restoring import Erased, Saved
-from mneme.torch.wrappers import embeddings, plain_name, unwrapped
+from mneme.torch.wrappers import embeddings, plain_name, torchrec_adapter, unwrapped
 
 MANIFEST = "checkpoint.pt"
 
@@ -110,7 +110,7 @@ def _save(
 ) -> None:
     files.local_path("folder", folder)
     pushers = places.pushers(model)
-    writes, by_rank = ranks is None or ranks.rank == 0, {}
+    is_writer, by_rank = ranks is None or ranks.rank == 0, {}
     if ranks is not None and pushers and all(pusher.is_synchronous for pusher in pushers):
         by_rank, ranks = _known_tables(pushers, ranks), None
     elif places.attached(model) and not pushers:
@@ -129,7 +129,7 @@ def _save(
     if ranks is not None:
         by_rank = _gathered_tables(model, state, ranks)
     with together(ranks, "the checkpoint"):
-        if writes:
+        if is_writer:
             with dense_only():  # the snapshot has the optimizer state of attached tables
                 others = {name: _state_of(own) for name, own in state.items()}
                 saved = {"model": dense(model), "state": others, **by_rank}
@@ -345,6 +345,7 @@ def load(
             if wanted := _names_to_restore(model, folder, saved, by_rank, strict):
                 snapshot = _saved(model, folder, saved, erased)
                 rows_only = snapshot.restore(wanted, _attached(model, found), rows_only)
+    writes.discard_all()
     rows_only = ranks.gather(rows_only)[0] if ranks else rows_only
     for place in found if rows_only else ():
         sources[place].steps = 0
@@ -422,6 +423,11 @@ def _rename(model: torch.nn.Module, saved: Any) -> None:
         places.place(model, *place[:-1].rsplit("[", 1)): entry
         for place, entry in saved["tables"].items()
     }
+    # A collection of mneme has several tables at one module, and that of TorchRec a bag for each.
+    for path, module in model.named_modules() if (adapter := torchrec_adapter()) else ():
+        for at, bag in enumerate(adapter.bag_names(module)):
+            if entry := saved["tables"].pop(places.place(model, path, at), None):
+                saved["tables"][places.place(model, f"{path}.{bag}".lstrip("."), 0)] = entry
 
 
 def _all_entries(saved: Any) -> list[places.Entry]:
@@ -550,8 +556,6 @@ def _load_entries(model: torch.nn.Module, folder: pathlib.Path, saved: Any, foun
         row = saved["tables"].get(place, {}).get("padding_row", ())
         if place not in found and "ranks" not in saved and len(row) == source.dim:
             source.padding_row = row
-    for _, module in table_modules(model):
-        module._puller.forget()
 
 
 def _names_to_restore(

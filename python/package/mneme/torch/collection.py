@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,7 +14,8 @@ from mneme.torch import operators
 from mneme.torch.lookup import Feature, Source, bags_of, integers
 from mneme.torch.modules import TableModule, eager, set_retention
 from mneme.torch.pooling import Pulled, checked_mode, pool
-from mneme.torch.tensors import to_host
+from mneme.torch.prefetches import pools_at_nodes
+from mneme.torch.tensors import shared_array, to_host
 
 _UNEVEN = "the input must have equally many lengths for each key, and their values"
 
@@ -82,11 +83,23 @@ class EmbeddingBagCollection(TableModule):
         """The pooled rows of each feature, in the order of `tables`: a dict, unless `joined`.
 
         `features` is like TorchRec's `KeyedJaggedTensor`: it has `keys()`, `values()`, `lengths()`
-        and perhaps `weights_or_none()`. Or it is a dict by feature, of two-dimensional ids or of
-        the tuple of arguments that `EmbeddingBag` takes: ids, offsets and perhaps weights.
+        and perhaps weights, a batch size for each key, and inverse indices. Or it is a dict by
+        feature, of two-dimensional ids or of the tuple of arguments that `EmbeddingBag` takes: ids,
+        offsets and perhaps weights.
         """
         arguments = self._traced_arguments(features) if self._takes_operator() else None
-        return self._forward(features) if arguments is None else self._by_operator(arguments)
+        inverse = getattr(features, "inverse_indices_or_none", lambda: None)()
+        if arguments is None:
+            pooled = self._forward(features, self._is_joined and inverse is None)
+        else:
+            pooled = self._by_operator(arguments)
+        if inverse is not None:  # the input has each distinct bag once
+            indices = dict(zip(inverse[0], inverse[1].to(self._like.device).unbind()))
+            keys = [self._key_of.get(name, name) for name in self._pooling]
+            pooled = [own.index_select(0, indices[key]) for own, key in zip(pooled, keys)]
+        if not self._is_joined:
+            return dict(zip(self._pooling, pooled))
+        return pooled[0] if len(pooled) == 1 else torch.cat(pooled, 1)
 
     def _traced_arguments(self, features: Any) -> dict[str, tuple[Any, ...]] | None:
         """Each feature's ids, offsets and weights. `None` if the operator cannot take them."""
@@ -102,7 +115,7 @@ class EmbeddingBagCollection(TableModule):
         arguments = {name: given[key] for name, key in keys.items()}
         return arguments if self._takes_operator(*[own[0] for own in arguments.values()]) else None
 
-    def _by_operator(self, arguments: Mapping[str, tuple[Any, ...]]) -> Any:
+    def _by_operator(self, arguments: Mapping[str, tuple[Any, ...]]) -> list[torch.Tensor]:
         modes: list[list[tuple[str, str]]] = [[] for _ in self.sources]
         for name, (at, mode) in self._pooling.items():
             modes[at].append((name, mode))
@@ -114,28 +127,27 @@ class EmbeddingBagCollection(TableModule):
                 given, offsets, weights = arguments[name]
                 pulled = Pulled(found.rows, index.view_as(given), found.padding_idx)
                 pooled[name] = pool(pulled, offsets, weights, mode, False).to(self._like.dtype)
-        return self._output([pooled[feature] for feature in self._source_of])
+        return [pooled[feature] for feature in self._source_of]
 
     @eager
-    def _forward(self, features: Any) -> Any:
+    def _forward(self, features: Any, is_joined: bool) -> list[torch.Tensor]:
         self._refuse_tracing(features)
         found = self._features(features)
-        if self._is_joined and len({own.bags for own in found}) != 1:
+        if is_joined and len({own.bags for own in found}) != 1:
             bags = {name: own.bags for name, own in zip(self._pooling, found)}
             raise ValueError(f"joined features need equally many bags, and these have {bags}")
-        return self._output(self._look_up(found, self._is_joined))
-
-    def _output(self, pooled: Sequence[torch.Tensor]) -> Any:
-        if not self._is_joined:
-            return dict(zip(self._pooling, pooled))
-        return pooled[0] if len(pooled) == 1 else torch.cat(list(pooled), 1)
+        return self._look_up(found, is_joined=is_joined)
 
     def prefetch(self, features: Any) -> None:
         """Begins to pull the rows of a later `forward` in the background.
 
-        The rows are stale: they may lack every step that ends after this call.
+        That lookup pulls the rows again that this job has changed meanwhile.
         """
-        self._prefetch(self._features(features))
+        self._prefetch(features)
+
+    def _features_to_prefetch(self, input: Any) -> list[Feature]:
+        features = self._features(input)
+        return [] if pools_at_nodes(features, self.pool_at_nodes) else features
 
     def extra_repr(self) -> str:
         return ", ".join(f"{name}='{own.table.name}'" for name, own in self._source_of.items())
@@ -163,10 +175,10 @@ class EmbeddingBagCollection(TableModule):
         return found
 
     def _jagged(self, features: Any) -> Jagged:
-        if getattr(features, "variable_stride_per_key", bool)():
-            raise ValueError(_UNEVEN)
+        is_uneven = getattr(features, "variable_stride_per_key", lambda: False)()
         weights = getattr(features, "weights_or_none", lambda: None)()
-        return Jagged(features.values(), features.lengths(), weights, None)
+        bags = features.stride_per_key() if is_uneven else None
+        return Jagged(features.values(), features.lengths(), weights, bags)
 
 
 def _arguments(given: Any) -> tuple[Any, ...]:
@@ -181,7 +193,7 @@ def _split(jagged: Jagged, keys: int) -> Iterator[tuple[Any, ...]]:
     offsets = np.concatenate([[0], lengths.cumsum()])
     if sum(bags) != len(lengths) or offsets[-1] != len(values) or lengths.min(initial=0) < 0:
         raise ValueError(_UNEVEN)
-    values = to_host(values).numpy() if isinstance(values, torch.Tensor) else values
+    values = shared_array(to_host(values)) if isinstance(values, torch.Tensor) else values
     edges = [0, *itertools.accumulate(bags)]
     starts = offsets[edges].tolist()
     for first, end, ids in zip(edges, edges[1:], map(slice, starts, starts[1:])):

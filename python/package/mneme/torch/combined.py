@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import collections
-import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -12,9 +11,6 @@ import torch
 from mneme.torch.filling import is_same
 from mneme.torch.modules import TableModule
 from mneme.torch.optimizer import Optimizer
-from mneme.torch.replacements import is_offloaded
-
-_log = logging.getLogger("mneme")
 
 
 class CombinedOptimizer(torch.optim.Optimizer):
@@ -30,12 +26,6 @@ class CombinedOptimizer(torch.optim.Optimizer):
         self.dense, self.sparse = dense, sparse
         # The constructor would make groups of its own. This sets up only the hooks.
         super().__setstate__({"defaults": {"lr": dense.defaults.get("lr")}})
-        # Offloaded tables that begin with the rate of `dense` were meant to be trained like it.
-        offloaded = [own for table in sparse._tables for own in table.modules if is_offloaded(own)]
-        rates = {float(own.get("initial_lr", own.get("lr") or 0)) for own in self.param_groups}
-        self._common_rate = rates.pop() if offloaded and len(rates) == 1 else None
-        if self._common_rate is not None and (line := difference(offloaded, dense)):
-            _log.warning(line)
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -80,23 +70,9 @@ class CombinedOptimizer(torch.optim.Optimizer):
         """
         with torch.enable_grad():
             loss = None if closure is None else closure()
-        self._check_schedule()
         self.sparse.step()
         self.dense.step()
         return loss
-
-    @torch.compiler.disable
-    def _check_schedule(self) -> None:
-        rate = self._common_rate
-        if rate is not None and any(own["lr"] != rate for own in self.dense.param_groups):
-            self._common_rate = None
-            if all(
-                own["lr"] == rate and "initial_lr" not in own for own in self.sparse.param_groups
-            ):
-                _log.warning(
-                    f"the dense optimizer's rate has changed, and the tables keep {rate}: give the "
-                    "CombinedOptimizer to the scheduler, or use mneme.torch.attach"
-                )
 
     def state_dict(self) -> dict[str, Any]:
         """The `state_dict` of both."""
@@ -141,7 +117,7 @@ def difference(trained: Iterable[TableModule], dense: torch.optim.Optimizer) -> 
         if lost:
             return (
                 f"table '{source.name}' trains with {', '.join(lost)} at the rate of a trainer "
-                f"with {kind}: give offload the same optimizer and options, or use "
+                f"with {kind}: create it with the same optimizer and options, or use "
                 "mneme.torch.attach"
             )
     return None

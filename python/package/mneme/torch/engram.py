@@ -99,7 +99,7 @@ class Engram(torch.nn.Module):
             self.rows = Embedding(table, device="cpu", dtype=torch.float32).requires_grad_(True)
 
     def requires_grad_(self, requires_grad: bool = True) -> Any:
-        """Freezes or unfreezes a module of `freeze=False`. A parent's method does not call this."""
+        """Freezes or unfreezes a module of `freeze=False`, also one that a parent has frozen."""
         if "rows" in self._modules:
             self.rows.requires_grad_(requires_grad)
         self._warns = requires_grad
@@ -158,7 +158,7 @@ class Engram(torch.nn.Module):
             return
         ids = _host(tokens).copy()
         if self._is_trained():
-            self.rows._puller.forget()
+            self.rows._prefetched = ()
             for row_ids in self._row_ids(ids, self.layer, last):
                 self.rows.prefetch(row_ids)
             return

@@ -18,6 +18,7 @@ import torch
 
 from mneme import arrays, device, engram, gpu
 from mneme.errors import OutOfRangeError, UnsupportedError
+from mneme.torch import private
 
 #: A new lookup object tests itself, which takes long. So even the first has room for these tokens.
 _TOKENS_MIN = 256
@@ -345,7 +346,7 @@ def _result(request: Request) -> tuple[torch.Tensor, Sequence[torch.Tensor]]:
 
 
 def _stamp(tokens: torch.Tensor) -> tuple[int, int] | None:
-    return None if tokens.is_inference() else (tokens._version, tokens.data_ptr())
+    return None if tokens.is_inference() else (private.version(tokens), tokens.data_ptr())
 
 
 def _capture_of(stream: torch.cuda.Stream) -> int | None:

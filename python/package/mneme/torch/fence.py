@@ -18,6 +18,7 @@ from torch import distributed
 
 from mneme import _mneme, table
 from mneme.errors import FencedError, MnemeError
+from mneme.torch import private
 
 #: The seconds for which a rank waits for another to claim a reset as its own, and between its
 #: polls. That rank claims it after a reset or a restore, and otherwise at its next step.
@@ -65,7 +66,7 @@ class Fence:
         """The handle through which a step pushes to one of the tables."""
         if (fenced := self._handles.get(plain)) is None:
             fenced = _fenced(plain, self._sources)
-            self._handles[plain] = fenced
+            self._handles[plain], fenced._is_of_step = fenced, True
         return fenced
 
 
@@ -113,10 +114,15 @@ def _refreshed(source: Any) -> Any:
     return source
 
 
+def job_store() -> Any:
+    """The key-value store that all ranks share, or `None` without `torch.distributed`."""
+    is_distributed = distributed.is_available() and distributed.is_initialized()
+    return private.store_of(distributed.group.WORLD) if is_distributed else None
+
+
 def _is_of_job(reset: int, is_own: bool) -> bool:
     """Whether this client or another rank has asked for the reset. It is not collective."""
-    if distributed.is_available() and distributed.is_initialized():
-        store = distributed.distributed_c10d._get_default_store()
+    if (store := job_store()) is not None:
         key, until = f"mneme/reset/{reset}", time.monotonic() + _RANKS_WAIT_S
         with contextlib.suppress(RuntimeError):  # the rank that has the store may have ended
             if is_own:

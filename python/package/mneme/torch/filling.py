@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+import numpy as np
 import torch
 
 from mneme.client import _UNFILLED as UNFILLED
@@ -102,12 +103,12 @@ def when_created(client: Client, name: str) -> Table:
     raise NoTableError(f"rank 0 has not created table '{name}': give all ranks the same prefix")
 
 
-def fill(weight: torch.Tensor, padding_idx: int | None, table: Table) -> Iterator[int]:
+def fill(weight: torch.Tensor, padding_idx: Any, table: Table) -> Iterator[int]:
     """Gives a new table a weight. For one on the meta device it has drawn its rows itself."""
     if not weight.is_meta:
         yield from assign(table, weight)
-    elif padding_idx is not None:
-        table.push([padding_idx], [[0.0] * table.dim], mode="assign")
+    elif isinstance(padding_idx, (int, np.integer)) and -len(weight) <= padding_idx < len(weight):
+        table.push([int(padding_idx) % len(weight)], [[0.0] * table.dim], mode="assign")
 
 
 def is_same(has: Any, wanted: Any) -> bool:

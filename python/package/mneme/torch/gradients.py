@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
 from mneme import _mneme
+from mneme.torch import private
 from mneme.torch.pushes import Pusher
 from mneme.torch.tensors import to_host
 from mneme.torch.watch import Watch
@@ -68,6 +70,66 @@ def summed(parts: Sequence[SparseRows]) -> SparseRows | None:
     return SparseRows(keys, sums.index_add_(0, torch.from_numpy(index).to(sums.device), values))
 
 
+class Arriving:
+    """A part of a gradient whose copy from a GPU may not have ended. One wait is for all parts."""
+
+    _all: list[Arriving] = []  # noqa: RUF012
+    _waiting = threading.Lock()
+
+    def __init__(self, stream: Any, sums: Callable[[], Sequence[SparseRows]], table: int) -> None:
+        """`sums` gives the parts of all tables of a lookup, once the stream has got this far."""
+        self._stream, self._sums, self._table = stream, sums, table
+        self._made: SparseRows | None = None
+        self._all.append(self)
+        private.after_backward(self.get)
+
+    def get(self) -> SparseRows:
+        """Waits for the copy."""
+        with self._waiting:
+            parts = self._all[:] if self._made is None else []
+            for stream in {part._stream for part in parts}:
+                stream.synchronize()
+            for part in parts:
+                part._made = part._sums()[part._table]
+                del part._sums, self._all[0]
+        return cast(SparseRows, self._made)
+
+
+Part = SparseRows | Arriving
+
+
+class Accumulator:
+    """A table's gradients from several lookups. No part ever changes, so copies share them."""
+
+    def __init__(self, parts: Iterable[Part] = ()) -> None:
+        self._parts = list(parts)
+
+    def is_empty(self) -> bool:
+        """Whether it has no part."""
+        return not self._parts
+
+    @property
+    def parts(self) -> list[SparseRows]:
+        """The parts, once their copies have arrived in host memory."""
+        return [own.get() if isinstance(own, Arriving) else own for own in self._parts]
+
+    def add(self, parts: Iterable[Part], may_join: bool = True) -> None:
+        """Appends parts. They are joined when they have doubled, so a sum takes linear time."""
+        self._parts += parts
+        if may_join and len(self._parts) > 1 and not isinstance(self._parts[-1], Arriving):
+            first, *rest = [len(own.keys) for own in self.parts]
+            if sum(rest) > first:
+                self.join()
+
+    def join(self) -> SparseRows | None:
+        """Replaces the parts by their sum, and returns it."""
+        if len(self._parts) == 1 and type(only := self._parts[0]) is SparseRows:
+            return only
+        total = summed(self.parts)
+        self._parts = [] if total is None else [total]
+        return total
+
+
 class Gradient:
     """What backward passes have computed for a table, whichever modules use it."""
 
@@ -78,7 +140,7 @@ class Gradient:
         #: What stands for the table in the optimizer's groups. Freezing it freezes the table.
         self.parameter = parameter
         #: The results of backward passes that are not part of `total` yet.
-        self.parts: list[SparseRows] = []
+        self.new = Accumulator()
         #: The sum. Among synchronous ranks it is the average, of the keys that this rank pushes.
         self.total: SparseRows | None = None
         #: The backward passes since the last step. `clear` keeps the count.
@@ -89,8 +151,9 @@ class Gradient:
 
     def take_parts(self) -> SparseRows | None:
         """Removes the new parts and returns their sum."""
-        parts, self.parts = self.parts, []
-        return summed(parts)
+        total = self.new.join()
+        self.new._parts = []
+        return total
 
     def add(self, rows: SparseRows | None) -> None:
         """Adds to `total`."""
@@ -99,4 +162,4 @@ class Gradient:
 
     def clear(self) -> None:
         """Forgets all parts and their sum."""
-        self.parts, self.total = [], None
+        self.new._parts, self.total = [], None

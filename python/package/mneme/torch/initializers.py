@@ -7,13 +7,12 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch._subclasses.fake_tensor import FakeTensorMode
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from mneme.errors import InvalidError
+from mneme.torch import private
 
 
-class _Recorder(TorchDispatchMode):
+class _Recorder(private.DispatchMode):
     """Notes what the last operation on all elements of a weight has left there."""
 
     def __init__(self, shape: torch.Size) -> None:
@@ -22,7 +21,8 @@ class _Recorder(TorchDispatchMode):
         self.init: str | None = None
 
     def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if op._schema.is_mutable and getattr(args[0], "shape", None) == self._shape:
+        written = private.written(op, args, kwargs or {})
+        if any(getattr(own, "shape", None) == self._shape for own in written):
             name = op.overloadpacket.__name__
             if name in ("normal_", "uniform_"):
                 # Both have the defaults 0 and 1, which the dispatcher leaves out.
@@ -44,34 +44,32 @@ def recorded(
     """
     weight, recorder = module.weight, _Recorder(module.weight.shape)
     # Some functions of `nn.init` skip a tensor on the meta device, but not a fake one.
-    with torch.inference_mode(False), FakeTensorMode():
+    with torch.inference_mode(False), private.FakeTensorMode():
         fake = torch.empty(weight.shape, dtype=weight.dtype, device="cpu")
-        module._parameters["weight"] = fake
+        private.put_parameter(module, "weight", fake)
         try:
             with recorder:
                 module.reset_parameters() if initialize is None else initialize(fake)
         except Exception:  # the model's own code, which may need the values
             recorder.init = None
         finally:
-            module._parameters["weight"] = weight
-    return recorder.init, fake._version
+            private.put_parameter(module, "weight", weight)
+    return recorder.init, private.version(fake)
 
 
-def of_module(
-    name: str, module: torch.nn.Module, initialize: Callable[[Any], Any] | None, call: str
-) -> str:
+def of_module(name: str, module: torch.nn.Module, initialize: Callable[[Any], Any] | None) -> str:
     """The distribution of the module's weight. With weights it counts only for new ids."""
     old = module.weight
     init, version = recorded(module, initialize)
     if old.is_meta and init is None:
         raise InvalidError(
             f"table '{name}' cannot draw its rows as its module on the meta device does: give "
-            f'{call} an init, such as "normal:0:0.02" or "uniform:-0.1:0.1"'
+            'attach an init, such as "normal:0:0.02" or "uniform:-0.1:0.1"'
         )
-    if old.is_meta and initialize is None and old._version > version:
+    if old.is_meta and initialize is None and private.version(old) > version:
         warnings.warn(
             f"table '{name}' gets the init {init} of its module's reset_parameters, and not what "
-            f"was done to the weight on the meta device since: give {call} an init",
+            "was done to the weight on the meta device since: give attach an init",
             stacklevel=4,
         )
     return init or "zeros"

@@ -16,9 +16,11 @@ import torch
 from mneme.errors import MnemeError
 from mneme.status import Status
 from mneme.table import Table
-from mneme.torch import deferred, operators
-from mneme.torch.lookup import Feature, Ids, Puller, Source, bags_of
+from mneme.torch import engine, operators, private
+from mneme.torch.lookup import Feature, Ids, Source, Use, bags_of
 from mneme.torch.pooling import Pulled, checked_mode, pool
+from mneme.torch.prefetches import Prefetch
+from mneme.torch.pushes import unfinished
 
 M = TypeVar("M", bound="_OneTable")
 F = TypeVar("F", bound=Callable[..., None])
@@ -28,6 +30,9 @@ ASSIGNED_AT_ONCE = 1 << 22
 
 #: `from_pretrained` reads this many elements back, to see whether the table has rounded them.
 COMPARED_MAX = 1 << 16
+
+#: The batches that a module keeps from `prefetch`. A batch that is never asked for is dropped.
+PREFETCHED_MAX = 8
 
 #: The options of a table that its module takes too.
 RETENTION = ("admit_after", "sketch_bytes", "ttl", "evict", "max_rows", "max_bytes")
@@ -68,6 +73,24 @@ def dense_state_dict(model: torch.nn.Module) -> dict[str, Any]:
         return dict(model.state_dict())
 
 
+@functools.cache
+def _freeze_with_parents() -> None:
+    """Extends torch's `requires_grad_`, which reaches only parameters. An empty parameter in each
+    module would change the state of the dense optimizer, so that its checkpoints would not load."""
+    plain = torch.nn.Module.requires_grad_
+
+    @functools.wraps(plain)
+    def requires_grad_(self: torch.nn.Module, requires_grad: bool = True) -> Any:
+        for _, module in table_modules(self):
+            if not (requires_grad or module.freeze):
+                module.freeze = module._is_frozen_by_parent = True
+            elif requires_grad and module._is_frozen_by_parent:
+                module.freeze = module._is_frozen_by_parent = False
+        return plain(self, requires_grad)
+
+    torch.nn.Module.requires_grad_ = requires_grad_
+
+
 class TableModule(torch.nn.Module):
     """A module whose rows are in tables. They are not among its parameters."""
 
@@ -75,10 +98,12 @@ class TableModule(torch.nn.Module):
     _warns_of_parameters = True
     #: Whether `requires_grad_(True)` has said that it is trained among frozen parameters.
     _is_unfrozen = False
+    #: Whether a parent has frozen it, and so may unfreeze it.
+    _is_frozen_by_parent = False
     #: Whether the nodes pool its bags.
     pool_at_nodes = False
-    #: Whether it is one of several modules that look up rows in a served model.
-    _shares_pulls = False
+    #: The batches of `prefetch` that no lookup has taken yet.
+    _prefetched: Sequence[Prefetch] = ()
 
     def __init__(
         self,
@@ -88,17 +113,18 @@ class TableModule(torch.nn.Module):
         dtype: torch.dtype | None,
     ) -> None:
         super().__init__()
+        _freeze_with_parents()
         self.sources = list(sources)
         #: A frozen module creates no rows and has no gradients, as one in `eval()` mode.
         self.freeze = freeze
-        self._puller = Puller()
         # `Module.to` converts this buffer, which thus has the device and dtype of the output.
         like = torch.empty(0, device=device, dtype=dtype)
         self.register_buffer("_like", like, persistent=False)
 
     def requires_grad_(self, requires_grad: bool = True) -> Any:
-        """Freezes or unfreezes the module. A parent module's method does not call this one."""
+        """Freezes or unfreezes the module. That also undoes a parent's `requires_grad_(False)`."""
         self.freeze, self._is_unfrozen = not requires_grad, requires_grad
+        self._is_frozen_by_parent = False
         return self
 
     def named_parameters(
@@ -128,9 +154,7 @@ class TableModule(torch.nn.Module):
     def _takes_operator(self, *ids: Any) -> bool:
         """Whether a lookup is being traced, and is one that the operator can make."""
         is_recorded = (
-            torch.compiler.is_compiling()
-            or torch.jit.is_tracing()
-            or torch._C._are_functorch_transforms_active()
+            torch.compiler.is_compiling() or torch.jit.is_tracing() or private.is_transformed()
         )
         return (
             is_recorded
@@ -142,7 +166,7 @@ class TableModule(torch.nn.Module):
     def _refuse_tracing(self, input: Any) -> None:
         """A tracer would record the rows of its example, or no rows at all."""
         if is_traced(input) or (
-            torch._C._are_functorch_transforms_active()
+            private.is_transformed()
             and torch.is_grad_enabled()
             and self._is_training()
             and not self._is_sealed()
@@ -154,26 +178,35 @@ class TableModule(torch.nn.Module):
         name = self.sources[0].name
         raise RuntimeError(f"torch.jit.script cannot look up table '{name}': {_WHAT_IS_TRACED}")
 
-    def _look_up(self, features: list[Feature], is_joined: bool = False) -> Sequence[torch.Tensor]:
-        is_transformed = torch._C._are_functorch_transforms_active()
-        if is_transformed and any(own.weights is not None for own in features):
-            return self._weigh_by_torch(features)
-        if self._shares_pulls and not is_joined and (found := self._in_request(features)):
-            return found
-        return self._puller.look_up(
-            self.sources, features, self._is_training(), self._like, is_joined, self.pool_at_nodes
-        )
+    def _uses(self) -> list[Use]:
+        is_training = self._is_training()
+        return [source.use(is_training) for source in self.sources]
 
-    def _in_request(self, features: list[Feature]) -> list[Any]:
-        """The outputs, whose pull may wait for the other lookups of a request, or none."""
-        request, found = deferred.current(), []
-        if request is None or self._is_training() or self._puller._prefetched:
-            return []
-        for own in features if not deferred.is_in_place(self.sources[0]) else ():
-            (source := self.sources[own.source]).wait_for_step()
-            use, own = source.use(False), own._replace(source=0)
-            found.append(request.look_up(source, use, own, self._like, self.pool_at_nodes))
-        return [] if any(own is None for own in found) else found
+    def _look_up(self, features: list[Feature], **options: Any) -> list[torch.Tensor]:
+        """`options` are those of the engine."""
+        if private.is_transformed() and any(own.weights is not None for own in features):
+            return self._weigh_by_torch(features)
+        return self._by_engine(features, self._like, **options)
+
+    def _by_engine(
+        self, features: list[Feature], like: torch.Tensor, **options: Any
+    ) -> list[torch.Tensor]:
+        for source in self.sources if unfinished else ():
+            source.wait_for_step()
+        uses, prefetched = self._uses(), self._prefetched
+        outputs = engine.look_up(
+            uses, features, like, self.pool_at_nodes, prefetched=prefetched, **options
+        )
+        if prefetched:  # the batches before the one that was taken are dropped too
+            taken = [at for at, own in enumerate(prefetched) if not own.tables]
+            self._prefetched = prefetched[max(taken, default=-1) + 1 :]
+        for use in uses:
+            source = use.source
+            source.is_in_use = True
+            if use.is_trained and source.gradient is not None:
+                source.gradient.begins_pass = True
+                source.gradient.watch.on_lookup(source.name)
+        return outputs
 
     def _weigh_by_torch(self, features: list[Feature]) -> list[torch.Tensor]:
         """Under `vmap` Rust cannot read weights. It then gives the row of each weighted id."""
@@ -182,7 +215,7 @@ class TableModule(torch.nn.Module):
             for own in features
         ]
         like = self._like.float()
-        outputs = list(self._puller.look_up(self.sources, plain, self._is_training(), like))
+        outputs = self._by_engine(plain, like)
         for at, (_, source, mode, ids, bags, offsets, weights) in enumerate(features):
             if weights is not None:
                 rows, index = outputs[at], torch.arange(len(ids), device=like.device)
@@ -193,8 +226,19 @@ class TableModule(torch.nn.Module):
                 outputs[at] = pool(Pulled(rows, index, None), offsets, weights, mode, False)[:bags]
         return [own.to(self._like.dtype) for own in outputs]
 
-    def _prefetch(self, features: list[Feature]) -> None:
-        self._puller.prefetch(self.sources, features, self._is_training())
+    def _features_to_prefetch(self, input: Any) -> list[Feature]:
+        """The features of an input, or none if the nodes pool them."""
+        raise NotImplementedError
+
+    def _prefetch(self, input: Any) -> None:
+        if not (features := self._features_to_prefetch(input)):
+            return
+        prefetch = Prefetch()
+        prefetch.is_for_one_lookup = True
+        prefetch.add(self._uses(), features)
+        prefetch.watch()
+        prefetch.submit()
+        self._prefetched = [*self._prefetched, prefetch][-PREFETCHED_MAX:]
 
     def _refuse_copy(self, what: str, remedy: str) -> None:
         """A sealed table is not trained, so its name is all that a copy needs."""
@@ -230,7 +274,7 @@ class TableModule(torch.nn.Module):
     def __getstate__(self) -> Any:
         remedy = "call mneme.torch.save, or make a new module to use the same table"
         self._refuse_copy("a copy or pickle of the module", remedy)
-        return super().__getstate__()
+        return {**super().__getstate__(), "_prefetched": ()}
 
 
 def is_traced(input: Any) -> bool:
@@ -332,9 +376,12 @@ class _OneTable(TableModule):
     def prefetch(self, input: Ids) -> None:
         """Begins to pull the rows of a later `forward` in the background.
 
-        The rows are stale: they may lack every step that ends after this call.
+        That lookup pulls the rows again that this job has changed meanwhile.
         """
-        self._prefetch(self._each_id(self.sources[0].ids(input)))
+        self._prefetch(input)
+
+    def _features_to_prefetch(self, input: Ids) -> list[Feature]:
+        return [] if self.pool_at_nodes else self._each_id(self.sources[0].ids(input))
 
     def _each_id(self, ids: Any) -> list[Feature]:
         return [Feature("the input", 0, "select", ids.ravel(), ids.size)]
@@ -435,8 +482,7 @@ class Embedding(_OneTable):
                     f"'{source.name}' is not zero: if the model was trained with that row, leave "
                     "padding_idx out here, or serve it with mneme.torch.attach"
                 )
-        (rows,) = self._look_up(self._each_id(ids))
-        return rows.view(*ids.shape, source.dim)
+        return self._look_up(self._each_id(ids), shape=(*ids.shape, source.dim), given=input)[0]
 
 
 class EmbeddingBag(_OneTable):

@@ -1,4 +1,4 @@
-"""The names of the tables that `attach` and `offload` make."""
+"""The names of the tables that `attach` makes."""
 
 from __future__ import annotations
 

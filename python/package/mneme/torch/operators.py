@@ -14,10 +14,9 @@ from typing import Any
 import torch
 
 from mneme.client import Client, connect
-from mneme.table import Table
-from mneme.torch.lookup import Source, by_handle
+from mneme.torch import engine
+from mneme.torch.lookup import Feature, Source, Use, by_handle
 from mneme.torch.pooling import Pulled
-from mneme.torch.tensors import staging, to_host
 
 #: It precedes the handles in a program that may be saved, where they must match no other process's.
 #: `torch.compile` does without, so that its cache is used again.
@@ -38,19 +37,19 @@ def use_client(client: Client | None) -> None:
 
 
 @functools.cache
-def _open(name: str) -> Table:
+def _open(name: str) -> Source:
     global _client
     _client = _client or connect()
-    return _client.table(name)
+    return Source(_client.table(name), None)
 
 
-def _table(name: str, handle: str) -> Table:
+def _source(name: str, handle: str) -> Source:
     """The table of the module that was traced, if that is in this process."""
     source = by_handle.get(handle.removeprefix(_PROCESS))
     if source is None or source.name != name:
         return _open(name)
     source.wait_for_step()
-    return source.table
+    return source
 
 
 @torch.library.custom_op(
@@ -63,18 +62,15 @@ def _lookup(
     ids: list[torch.Tensor], tables: str, handles: str, dims: list[int]
 ) -> list[torch.Tensor]:
     """`tables` and `handles` are joined by commas, because `jit.trace` takes no list of strings."""
-    opened = map(_table, tables.split(","), handles.split(","))
-    calls: dict[Client, tuple[dict[Table, Any], dict[Table, Any]]] = {}
-    buffers = [staging(own.numel(), dim, own.device) for own, dim in zip(ids, dims)]
-    for table, own, buffer in zip(opened, ids, buffers):
-        keys, out = calls.setdefault(table._client, ({}, {}))
-        keys[table], out[table] = to_host(own).reshape(-1), buffer.numpy()
-    for client, (keys, out) in calls.items():
-        client.pull_many(keys, out=out)
-    return [
-        buffer.to(own.device, non_blocking=True).view(*own.shape, buffer.shape[1])
-        for own, buffer in zip(ids, buffers)
-    ]
+    uses: list[Use] = []
+    features = []
+    for source, own in zip(map(_source, tables.split(","), handles.split(",")), ids):
+        features.append(
+            Feature("the input", len(uses), "select", source.ids(own).ravel(), own.numel())
+        )
+        uses.append(Use(source, source.table, source.dim, None, None, False, False))
+    found = engine.look_up(uses, features, ids[0].new_empty(0, dtype=torch.float32), given=ids[0])
+    return [rows.to(own.device).view(*own.shape, dim) for rows, own, dim in zip(found, ids, dims)]
 
 
 @_lookup.register_fake
@@ -97,10 +93,14 @@ def pull(
     found = _lookup(list(ids), names, handles, [own.dim for own in sources])
     pulled = []
     for source, own, rows in zip(sources, ids, found):
-        rows, index = rows.to(device), torch.arange(own.shape[0], device=device)
-        pads = source.padding is not None and not source.pulls_padding
-        if pads:
-            rows = torch.cat([source.padding_row.to(rows)[None], rows])
-            index = torch.where(source.is_padding(own.to(device, torch.int64)), 0, index + 1)
-        pulled.append(Pulled(rows, index, 0 if pads else None))
+        each = Pulled(rows.to(device), torch.arange(own.shape[0], device=device), None)
+        if source.padding is not None and not source.pulls_padding:
+            each = with_padding(each, source.padding_row, source.is_padding(own.to(torch.int64)))
+        pulled.append(each)
     return pulled
+
+
+def with_padding(pulled: Pulled, row: torch.Tensor, is_padding: torch.Tensor) -> Pulled:
+    """Makes some ids read the padding row, which comes first."""
+    rows = torch.cat([row.to(pulled.rows)[None], pulled.rows])
+    return Pulled(rows, torch.where(is_padding.to(rows.device), 0, pulled.index + 1), 0)

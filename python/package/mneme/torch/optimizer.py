@@ -15,6 +15,7 @@ from mneme.torch.modules import TableModule
 from mneme.torch.overlap import OverlappingPusher
 from mneme.torch.pushes import Push, Pusher
 from mneme.torch.ranks import Ranks, is_distributed, push_together
+from mneme.torch.tensors import refuse_captured_step
 from mneme.torch.trained import Placeholder, TrainedTables
 from mneme.torch.watch import parameters_of
 
@@ -106,6 +107,7 @@ class Optimizer(torch.optim.Optimizer):
         it: no row takes it twice. Or call `zero_grad` to give the rest of it up.
         """
         try:
+            refuse_captured_step()
             with torch.enable_grad():
                 loss = None if closure is None else closure()
             self._step()

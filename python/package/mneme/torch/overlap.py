@@ -51,6 +51,7 @@ class OverlappingPusher(Pusher):
             self.fence.check()
         with self._lock:
             self._ranks = self._ranks or (ranks and ranks.aside())
+            self._background.tells_ranks = self._ranks is not None
             self._tables, self._is_asked = list(tables), False
             unfinished.update(dict.fromkeys(self._tables, self))
             with contextlib.suppress(MnemeError):  # It stays queued, and so `flush` raises.

@@ -7,6 +7,8 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn import functional
 
+from mneme.torch import private
+
 #: In the order in which torch numbers them.
 _MODES = ("sum", "mean", "max")
 
@@ -43,7 +45,7 @@ def pool(
             index = index.flatten()
         weights = None if weights is None else weights.flatten()
         more = False, _MODES.index(mode), False, weights, False, padding_idx
-        return torch.ops.aten._embedding_bag(rows, index, offsets, *more)[0]
+        return private.embedding_bag(rows, index, offsets, *more)[0]
     options = {"mode": mode, "padding_idx": padding_idx}
     return functional.embedding_bag(index, rows, offsets, per_sample_weights=weights, **options)
 

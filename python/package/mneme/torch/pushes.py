@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy.typing as npt
 
+from mneme import writes
 from mneme.calls import Call
 from mneme.client import Client
 from mneme.errors import FencedError, MnemeError
@@ -45,6 +46,9 @@ class Pusher:
         self._in_flight: tuple[list[Push], Call[Any]] | None = None
         #: The errors of pushes that may be partly applied.
         self._resumable: list[MnemeError] = []
+        #: Whether it keeps the short name and the keys of each push until the ranks have them.
+        self.tells_ranks = False
+        self.pushed: list[tuple[str, Any]] = []
         #: The mutable tables of each synchronous rank, so that rank 0 can save without the others.
         self.entries: list[list[dict[str, Any]]] = []
         #: The steps that these have taken, by name.
@@ -93,6 +97,17 @@ class Pusher:
             _errors(self._in_flight[1].result)
 
     def _send(self, last_in_background: bool) -> None:
+        is_known = not self.has_failed
+        try:
+            self._send_in_order(last_in_background)
+        except BaseException:
+            is_known = False
+            raise
+        finally:
+            if not is_known:  # it is not known which rows have changed, on any rank
+                writes.note()
+
+    def _send_in_order(self, last_in_background: bool) -> None:
         if self._in_flight is not None:
             pushes, call = self._in_flight
             errors, self._in_flight = _errors(call.result), None
@@ -115,6 +130,10 @@ class Pusher:
 
     def _check(self, pushes: list[Push], errors: list[MnemeError]) -> None:
         """Raises the first error. A push that has changed nothing is queued again."""
+        if pushes:
+            changed = [(own.table.name.rpartition("/")[2], own.keys) for own in pushes]
+            writes.note_keys(changed)
+            self.pushed += changed if self.tells_ranks else ()
         self._resumable = [error for error in errors if error._push is not None]
         if not errors:
             return

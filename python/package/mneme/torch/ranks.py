@@ -21,8 +21,10 @@ import numpy as np
 import torch
 from torch import distributed
 
+from mneme import writes
 from mneme._mneme import string_key
 from mneme.errors import MnemeError, PushError
+from mneme.torch import private
 from mneme.torch.gradients import Keys, SparseRows, summed
 from mneme.torch.pushes import Push, Pusher
 from mneme.torch.tensors import to_host
@@ -89,7 +91,9 @@ class Ranks:
         return _beside[group]
 
     def _gloo(self, group: Any, name: str) -> Any:
-        store = distributed.distributed_c10d._get_process_group_store(group)
+        if (store := private.store_of(group)) is None:
+            ranks = distributed.get_process_group_ranks(group)
+            return distributed.new_group(ranks, _HOST_TIMEOUT, "gloo", None, True)
         store = distributed.PrefixStore(name, store)
         return distributed.ProcessGroupGloo(store, self.rank, self.size, _HOST_TIMEOUT)
 
@@ -177,18 +181,26 @@ def together(ranks: Ranks | None, what: str) -> Iterator[None]:
 
 def push_together(ranks: Ranks | None, pusher: Pusher, pushes: Sequence[Push]) -> None:
     """Pushes a step. It fails on all ranks if it has failed on one."""
-    failure = None
+    failure, failures, pusher.tells_ranks = None, 0, ranks is not None
     try:
         pusher.push(pushes)
     except MnemeError as error:
         failure = error
-    # This also keeps every rank from pulling before all pushes are acknowledged.
-    failures = ranks.reduce(failure is not None) if ranks else 0
+    if ranks is not None:
+        # This also keeps every rank from pulling before all pushes are acknowledged.
+        told = ranks.stack(np.array([failure is not None, bool(writes.watchers)], np.int64))
+        (failures, prefetching), pushed, pusher.pushed = told.sum(0), pusher.pushed, []
+        if failures:
+            writes.discard_all()
+        elif prefetching:
+            others = ranks.gather(pushed)
+            del others[ranks.rank]
+            writes.note_keys(itertools.chain(*others))
     if failure is not None:
         raise failure
     if failures:
         pusher.has_failed = True
-        raise PushError(f"the push failed on {failures:.0f} of the ranks: see their errors")
+        raise PushError(f"the push failed on {failures} of the ranks: see their errors")
 
 
 def _device(backends: str, devices: Iterable[torch.device]) -> torch.device:

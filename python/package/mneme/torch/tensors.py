@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import numpy as np
@@ -9,11 +10,13 @@ import numpy.typing as npt
 import torch
 from torch.utils import dlpack
 
+from mneme.torch import private
+
 #: The dtypes of `ml_dtypes`, which `torch.from_numpy` refuses. torch has them by the same names.
 _NARROW_FLOATS = ("bfloat16", "float8_e4m3fn", "float8_e5m2")
 
-_HOST = torch.device("cpu")
-_NO_FLOATS = torch.empty(0, dtype=torch.float32, device=_HOST)
+HOST = torch.device("cpu")
+_NO_FLOATS = torch.empty(0, dtype=torch.float32, device=HOST)
 
 
 def as_tensor(rows: npt.NDArray[Any]) -> torch.Tensor | dict[str, torch.Tensor]:
@@ -36,17 +39,17 @@ def _shared(array: npt.NDArray[Any]) -> torch.Tensor:
     return bits.view(getattr(torch, array.dtype.name))
 
 
-def as_array(tensor: torch.Tensor) -> Any:
-    """An array of `in_memory`. `Tensor.numpy` would forbid to resize the tensor ever after."""
-    return dlpack.from_dlpack(dlpack.to_dlpack(in_memory(tensor))).numpy()
+def shared_array(tensor: torch.Tensor) -> Any:
+    """An array of a tensor's memory. `Tensor.numpy` would forbid to resize it ever after."""
+    return dlpack.from_dlpack(dlpack.to_dlpack(tensor)).numpy()
 
 
 def in_memory(tensor: torch.Tensor) -> torch.Tensor:
     """A tensor of the host as float32 whose memory holds its values, row by row."""
     is_plain = tensor.dtype is torch.float32 and tensor.stride()[-1] == 1
-    if is_plain and not (tensor.is_neg() or tensor._is_zerotensor()):
+    if is_plain and not (tensor.is_neg() or private.is_zero_tensor(tensor)):
         return tensor
-    return torch.empty(tensor.shape, dtype=torch.float32, device=_HOST).copy_(tensor.detach())
+    return torch.empty(tensor.shape, dtype=torch.float32, device=HOST).copy_(tensor.detach())
 
 
 def to_host(tensor: torch.Tensor, *, waits: bool = True) -> torch.Tensor:
@@ -62,7 +65,7 @@ def to_host(tensor: torch.Tensor, *, waits: bool = True) -> torch.Tensor:
 
 def staging(rows: int, dim: int, device: torch.device) -> torch.Tensor:
     """A host buffer for rows that go to `device`. torch reuses pinned buffers."""
-    if device == _HOST:
+    if device == HOST:
         return _NO_FLOATS.new_empty(rows, dim)
     pinned = device.type == "cuda"
     if pinned and torch.cuda.is_current_stream_capturing():
@@ -70,15 +73,29 @@ def staging(rows: int, dim: int, device: torch.device) -> torch.Tensor:
             "a CUDA graph would replay the copy of these rows, and not their lookup: look them up "
             "before the graph, and pass them in"
         )
-    return torch.empty(rows, dim, dtype=torch.float32, device=_HOST, pin_memory=pinned)
+    return torch.empty(rows, dim, dtype=torch.float32, device=HOST, pin_memory=pinned)
 
 
 def to_device(staged: torch.Tensor, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
     """A tensor of the host on a device. The host does not wait for a CUDA device."""
-    if device == _HOST and dtype is staged.dtype:
+    if device == HOST and dtype is staged.dtype:
         return staged
     if device.type != "cuda":
         return staged.to(device, dtype)
     if dtype != staged.dtype or not staged.is_pinned():
         staged = torch.empty(staged.shape, dtype=dtype, device="cpu", pin_memory=True).copy_(staged)
     return staged.to(device, non_blocking=True)
+
+
+def refuse_captured_step() -> None:
+    """A replay of a CUDA graph runs no Python, and so would push nothing."""
+    if _has_cuda() and torch.cuda.is_current_stream_capturing():
+        raise RuntimeError(
+            "a CUDA graph would replay this step without its tables: give those an optimizer of "
+            "their own, and call its step() outside the graph"
+        )
+
+
+@functools.cache
+def _has_cuda() -> bool:
+    return bool(torch.cuda.is_available())

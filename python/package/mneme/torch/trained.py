@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from mneme.torch import places
+from mneme.torch import places, private
 from mneme.torch.gradients import Gradient, SparseRows
 from mneme.torch.lookup import Source
 from mneme.torch.modules import TableModule, table_modules
@@ -52,7 +52,7 @@ class _WarnsOfNorm(torch.Tensor):
                 "call clip_grad_norm_ of the mneme.torch.Optimizer, or use the trainer's adapter",
                 stacklevel=1,
             )
-        with torch._C.DisableTorchFunctionSubclass():
+        with private.no_torch_function():
             return function(*args, **(kwargs or {}))
 
 
@@ -100,10 +100,17 @@ class TrainedTables:
         self.pusher = pusher
         self.watch = Watch([own for model in models for own in parameters_of(model)])
         self._tables = self._own_tables(groups, lr)
+        trains = any(not module.freeze for table in self for module in table.modules)
         if self.ranks is not None:
             self._meet(self.ranks, models)
+            trains = any(self.ranks.gather(trains))
         if not self._tables:
             raise ValueError("the model has no mneme module of a mutable table with an optimizer")
+        if not trains:
+            raise ValueError(
+                "all tables of the model are frozen, perhaps by a parent's requires_grad_(False): "
+                "call requires_grad_(True) on the mneme modules that are to be trained"
+            )
         for table in self:
             for source in table.sources:
                 source.gradient = table.gradient
@@ -148,7 +155,7 @@ class TrainedTables:
 
     def settle(self) -> None:
         """Sums up the new gradients. Synchronous ranks exchange them, so all must come here."""
-        if self._is_settled and not any(table.gradient.parts for table in self):
+        if self._is_settled and all(table.gradient.new.is_empty() for table in self):
             return
         self._is_settled = True
         new = [table.gradient.take_parts() for table in self]
@@ -178,7 +185,8 @@ class TrainedTables:
         """Zero, or NaN if the gradients of any rank are not finite."""
         self.settle()
         found = torch.tensor([0.0 if self.ranks_are_finite else math.nan], device=self.device)
-        return found if self.ranks is None else found.as_subclass(_WarnsOfNorm)
+        warns = self.ranks is not None and private.no_torch_function
+        return found.as_subclass(_WarnsOfNorm) if warns else found
 
     def clear(self) -> None:
         """Forgets all gradients."""

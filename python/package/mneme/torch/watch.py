@@ -18,6 +18,8 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from mneme.torch import private
+
 _WARNINGS = {
     "forgotten": "table '{}' is not trained: another optimizer has stepped twice while its "
     "gradients wait: call step() of its mneme.torch.Optimizer too",
@@ -106,8 +108,9 @@ class Watch:
     def _compare(self) -> None:
         if self._seen is not None:
             parameter, gradient, own_version, version = self._seen
-            if parameter._version == own_version:  # or it has taken a step without an optimizer
-                self._has_changed |= parameter.grad is not gradient or gradient._version != version
+            if private.version(parameter) == own_version:  # or it has stepped without an optimizer
+                is_same = parameter.grad is gradient and private.version(gradient) == version
+                self._has_changed |= not is_same
             self._seen = None
 
     def _before_accumulation(self, _: torch.Tensor) -> None:
@@ -122,8 +125,7 @@ class Watch:
         if not (self._is_queued or self._is_over):
             self._is_queued = True
             # Queued twice, it comes after DistributedDataParallel has written its averages.
-            queue = torch.autograd.Variable._execution_engine.queue_callback
-            queue(functools.partial(queue, self._remember))
+            private.after_backward(functools.partial(private.after_backward, self._remember))
 
     def _remember(self) -> None:
         self._is_queued = False
@@ -131,7 +133,8 @@ class Watch:
             (p for p in self.parameters if p.requires_grad and p.grad is not None), None
         )
         if parameter is not None:
-            self._seen = parameter, parameter.grad, parameter._version, parameter.grad._version
+            gradient = parameter.grad
+            self._seen = parameter, gradient, private.version(parameter), private.version(gradient)
             if self._hook is not None:
                 self._hook.remove()
             self._hook = parameter.register_hook(self._before_accumulation)

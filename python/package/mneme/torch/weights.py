@@ -59,11 +59,16 @@ Tensors = Mapping[str, torch.Tensor]
 Bytes = npt.NDArray[np.uint8]
 
 
+def can_store(value: Any) -> bool:
+    """Whether it is a tensor that a safetensors file can hold."""
+    is_plain = type(value) in (torch.Tensor, torch.nn.Parameter) and not value.is_meta
+    return is_plain and value.layout == torch.strided and value.dtype in _WORDS
+
+
 def check(tensors: Mapping[str, Any]) -> None:
     """Raises `InvalidError` for what a safetensors file cannot hold."""
     for name, own in tensors.items():
-        is_plain = type(own) in (torch.Tensor, torch.nn.Parameter) and not own.is_meta
-        if not (is_plain and own.layout == torch.strided and own.dtype in _WORDS):
+        if not can_store(own):
             raise InvalidError(
                 f"'{name}' is not a plain tensor with values: give weights={{name: tensor}}, with "
                 "whole tensors in place of sharded ones, and without other state"

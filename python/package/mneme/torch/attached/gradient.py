@@ -5,18 +5,17 @@ from __future__ import annotations
 
 import functools
 import math
-import threading
 from collections.abc import Callable, Sequence
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
 
-from mneme.torch.attached import private
+from mneme.torch import private
 from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.remote import Remote, type_after
 from mneme.torch.attached.stores import Rows, Store
-from mneme.torch.gradients import Keys, SparseRows, summed
+from mneme.torch.gradients import Accumulator, Keys, Part, SparseRows
 from mneme.torch.tensors import to_device, to_host
 
 #: The orders of the norms that ranks exchange.
@@ -35,34 +34,10 @@ _TESTS = {
 }
 
 
-class Arriving:
-    """A part of a gradient whose copy from a GPU may not have ended. One wait is for all parts."""
+class Sums(Accumulator, Store):
+    """The sum of its parts, and zeros elsewhere."""
 
-    _all: list[Arriving] = []  # noqa: RUF012
-    _waiting = threading.Lock()
-
-    def __init__(self, stream: Any, make: Callable[[], SparseRows]) -> None:
-        self._stream, self._make = stream, make
-        self._made: SparseRows | None = None
-        self._all.append(self)
-        private.after_backward(self.get)
-
-    def get(self) -> SparseRows:
-        """Waits for the copy."""
-        with self._waiting:
-            parts = self._all[:] if self._made is None else []
-            for stream in {part._stream for part in parts}:
-                stream.synchronize()
-            for part in parts:
-                part._made = part._make()
-                del part._make, self._all[0]
-        return cast(SparseRows, self._made)
-
-
-class Sums(Store):
-    """The sum of `parts`, and zeros elsewhere. Copies share parts, so none is ever changed."""
-
-    def __init__(self, rows: Rows, parts: Sequence[SparseRows | Arriving]) -> None:
+    def __init__(self, rows: Rows, parts: Sequence[Part]) -> None:
         self.rows, self._parts = rows, list(parts)
         #: Among ranks the first part is this rank's share of the average, and these are the
         #: `NORMS` of all shares together. So clipping and `GradScaler` need no collective.
@@ -78,29 +53,12 @@ class Sums(Store):
         values = to_host(dense.to_dense()).to(torch.float32, copy=True).contiguous()
         return cls(rows, [SparseRows(np.arange(rows.count), values)])
 
-    @property
-    def parts(self) -> list[SparseRows]:
-        """The parts, once their copies have arrived in host memory."""
-        return [own.get() if isinstance(own, Arriving) else own for own in self._parts]
-
-    def add(self, more: Sums) -> None:
-        """Appends parts. They are joined when they have doubled, so a sum takes linear time."""
-        self._parts += more._parts
-        if self.norms is None and not isinstance(self._parts[-1:] and self._parts[-1], Arriving):
-            first, *rest = [len(own.keys) for own in self.parts] or [0]
-            if sum(rest) > first:
-                self.total()
-
     def total(self) -> SparseRows:
         """Joins the parts."""
-        if len(self._parts) == 1 and type(only := self._parts[0]) is SparseRows:
-            return only
-        if not self._parts:
-            none = torch.empty(0, self.rows.dim, dtype=torch.float32, device="cpu")
-            return SparseRows(np.empty(0, np.int64), none)
-        total = cast(SparseRows, summed(self.parts))
-        self._parts = [total]
-        return total
+        if (total := self.join()) is not None:
+            return total
+        none = torch.empty(0, self.rows.dim, dtype=torch.float32, device="cpu")
+        return SparseRows(np.empty(0, np.int64), none)
 
     def change(self, change: Callable[[torch.Tensor], torch.Tensor]) -> None:
         """Gives its rows other values."""
@@ -227,7 +185,7 @@ class RowGradient(Remote):
         more = Sums.of(self.store.rows, other)
         more.check_whole()
         result = self if is_in_place else self._with(self.store.copy())
-        result.store.add(more)
+        result.store.add(more._parts, may_join=result.store.norms is None)
         return result
 
     def _change(self, name: str, args: Sequence[Any]) -> Any:

@@ -4,7 +4,7 @@ would give dense gradients. Each returns `None` for arguments that it leaves to 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
@@ -13,16 +13,15 @@ from torch import nn
 from torch.nn import functional
 
 from mneme import _mneme, arrays
-from mneme.torch import deferred
-from mneme.torch.attached import private
+from mneme.torch import engine, operators, private, requests
 from mneme.torch.attached.attachment import AttachError
-from mneme.torch.attached.gradient import Arriving, RowGradient, Sums
+from mneme.torch.attached.gradient import RowGradient, Sums
 from mneme.torch.attached.remote import Remote
 from mneme.torch.attached.stores import Rows
-from mneme.torch.gradients import SparseRows
+from mneme.torch.gradients import Arriving, Part, SparseRows
 from mneme.torch.lookup import Feature, Use, bags_of, integers, is_readable
-from mneme.torch.pooling import checked_mode
-from mneme.torch.tensors import as_array, in_memory, staging, to_device, to_host
+from mneme.torch.pooling import Pulled, checked_mode, pool
+from mneme.torch.tensors import to_device, to_host
 
 
 def is_table(tensor: Any) -> bool:
@@ -36,85 +35,119 @@ def is_ids(ids: Any) -> bool:
 
 
 def as_ids(given: Any, weight: Any) -> Any:
-    """Turns what only a hashed table takes, strings and uint64, into int64."""
-    if isinstance(given, torch.Tensor):
-        if given.dtype is not torch.uint64 or not is_table(weight):
-            return given
-    elif not (is_table(weight) and arrays.begin_with_text(given)):
+    """Turns the forms of ids that torch does not take into a tensor of int64."""
+    rows, is_tensor = weight.store, isinstance(given, torch.Tensor)
+    if is_tensor and given.dtype is not torch.uint64:
         return given
-    if not weight.store.is_hashed:
+    if not rows.is_hashed and (is_tensor or _is_text(given)):
         raise AttachError(
-            f"table '{weight.store.name}' is dense, and takes ids of int64 or int32: for strings "
-            'and uint64, give attach kind="hashed"'
+            f"table '{rows.name}' is dense, and takes ids of int64 or int32: for strings and "
+            'uint64, give attach kind="hashed"'
         )
-    if isinstance(given, torch.Tensor):
+    if is_tensor:
         return given.view(torch.int64)
-    keys = torch.from_numpy(arrays.string_keys([given] if isinstance(given, str) else given))
-    return keys[0] if isinstance(given, str) else keys
+    return torch.from_numpy(np.require(rows.source.ids(given), requirements="W"))
 
 
-def _pull(
-    weight: Any, scales: Any, feature: Feature, padding: int | None, learns: tuple[bool, ...]
-) -> tuple[torch.Tensor, _mneme.Batch]:
-    rows, device = weight.store, weight.device
-    rows.is_in_use = True
-    paddings = None if padding is None else [range(rows.count)[padding]]
-    table, inserts = rows.table(), rows.is_hashed and learns[0]
-    use = Use(table, rows.dim, paddings, None, inserts, learns[0])  # type: ignore[arg-type]
-    given = None if scales is None else (as_array(scales), learns[1])
-    output = staging(feature.bags, rows.dim, device)
-    batch = _mneme.look_up([use], [feature], [given], [output], None, rows.attachment.pool_at_nodes)
-    return to_device(output, device, weight.dtype), batch
+def _is_text(given: Any) -> bool:
+    is_column = hasattr(given, "__array__") and not isinstance(given, torch.Tensor)
+    is_sequence = isinstance(given, (str, list, tuple))
+    return (is_column or is_sequence) and arrays.begin_with_text(
+        np.asarray(given) if is_column else given
+    )
 
 
-def _check_backward(rows: Rows) -> None:
+def _padding(rows: Rows, index: int | str) -> list[Any]:
+    """The ids that `padding_idx` stands for. The first has the row that padding reads as."""
+    if not rows.is_hashed:
+        return [range(rows.count)[index]]  # type: ignore[index]
+    key = _mneme.string_key(index) if isinstance(index, str) else index
+    key = key - 2**64 if key >= 2**63 else key
+    if not -rows.count <= key < rows.count:
+        return [key]
+    # torch's modules turn -1 into the last row, but a hashed table takes -1 as an id too.
+    is_from_end = key < 0 or 2 * key >= rows.count
+    return [key % rows.count, key % rows.count - rows.count][: 1 + is_from_end]
+
+
+def use_of(weight: Any, padding_idx: int | str | None, is_bag: bool) -> Use:
+    """How a lookup uses an attached table now. One that needs a gradient creates missing rows."""
+    rows = weight.store
+    source = rows.source
+    table = source.table if rows.attachment.serve else source.table._without_staleness()
+    is_trained = inserts = weight.requires_grad
+    if is_trained and not torch.is_grad_enabled():
+        is_trained, inserts = False, rows.is_hashed and private.is_in_recorded_function()
+    padding = row = None
+    if padding_idx is not None:
+        padding = _padding(rows, padding_idx)
+        if is_bag or not 0 <= padding[0] < rows.count:
+            row = np.zeros(rows.dim, np.float32)
+        elif len(padding) == 1 and not is_trained:  # it is a row like any other
+            padding = None
+    return Use(source, table, rows.dim, padding, row, inserts and rows.is_hashed, is_trained)
+
+
+def to_prefetch(module: Any, ids: Any) -> Iterator[tuple[Callable[[], list[Use]], list[Feature]]]:
+    """The lookup of an embedding, unless it is not attached, or the nodes pool its bags."""
+    weight, is_bag = private.own_parameter(module, "weight"), isinstance(module, nn.EmbeddingBag)
+
+    def uses() -> list[Use]:
+        with private.no_torch_function():
+            return [use_of(weight, module.padding_idx, is_bag)]
+
+    if is_table(weight) and not (is_bag and weight.store.attachment.pool_at_nodes):
+        keys = weight.store.source.ids(ids).ravel()
+        yield uses, [Feature("the input", 0, "select", keys, len(keys))]
+
+
+def _gradient(rows: Rows, counts: Any, part: Part, like: torch.Tensor) -> torch.Tensor:
+    """A weight's gradient. `counts` are the distinct ids and their numbers, to divide it by."""
     if torch.is_grad_enabled():
         raise AttachError(
             f"the gradient of table '{rows.name}' has no derivative: with create_graph=True, "
             "differentiate by the module's output, or leave the module out with attach's filter"
         )
     rows.check_finished()
-
-
-def _gradient(rows: Rows, part: SparseRows | Arriving, like: torch.Tensor) -> torch.Tensor:
+    if counts is not None:
+        part = part.get() if isinstance(part, Arriving) else part
+        divisors = torch.from_numpy(counts[1][np.searchsorted(counts[0], part.keys), None])
+        part = SparseRows(part.keys, part.values / divisors)
     return RowGradient(Sums(rows, [part]), like.dtype, like.device)
 
 
-class _Lookup(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, weight: Any, scales: Any, rest: tuple[Feature, Any, bool]) -> Any:
-        feature, padding, by_count = rest
-        output, ctx.batch = _pull(weight, scales, feature, padding, ctx.needs_input_grad)
-        ctx.rows = weight.store
-        ctx.counts = np.unique(feature.ids, return_counts=True) if by_count else None
-        ctx.save_for_backward(None)  # so that autograd refuses a second pass
-        return output
+def _look_up(
+    weight: Any, feature: Feature, padding_idx: Any, input: Any = None, by_count: bool = False
+) -> torch.Tensor:
+    """The output of a feature. `input` is the tensor of ids of an `Embedding`."""
+    rows = weight.store
+    rows.is_in_use = True
+    rows.before_call()
+    use = use_of(weight, padding_idx, input is None)
+    shape = None if input is None or input.ndim == 1 else (*input.shape, rows.dim)
+    to_gradient = None
+    if use.is_trained:
+        counts = np.unique(feature.ids, return_counts=True) if by_count else None
+        to_gradient = functools.partial(_gradient, rows, counts)
+    at_nodes = rows.attachment.pool_at_nodes
+    return engine.look_up(
+        [use], [feature], weight, at_nodes, shape=shape, given=input, to_gradient=to_gradient
+    )[0]
 
-    @staticmethod
-    def backward(ctx: Any, gradient: torch.Tensor) -> Any:
-        (of_weight,), batch, counts = ctx.saved_tensors, ctx.batch, ctx.counts
-        _check_backward(ctx.rows)
-        is_on_host = gradient.is_cpu
-        waits = is_on_host or ctx.needs_input_grad[1] or not gradient.is_cuda
-        copy = gradient if is_on_host else to_host(gradient, waits=waits)
 
-        def sums() -> tuple[Any, Any]:
-            (found,), (scales,) = batch.backward([in_memory(copy)])
-            if found is not None:
-                keys, values, is_finite = found
-                if counts is not None:
-                    values /= counts[1][np.searchsorted(counts[0], keys), None]
-                found = SparseRows(keys, values, is_finite)
-            return found, scales
-
-        if waits:
-            part, scales = sums()
-        else:
-            stream = torch.accelerator.current_stream(gradient.device)
-            part, scales = Arriving(stream, lambda: sums()[0]), None
-        of_weight = None if part is None else _gradient(ctx.rows, part, gradient)
-        of_scales = None if scales is None else torch.tensor(scales, device="cpu")
-        return of_weight, of_scales, None
+def _by_operator(weight: Any, ids: torch.Tensor, padding_idx: Any, is_bag: bool) -> Pulled:
+    """The rows of a frozen weight under `torch.func`, whose ids may have no memory to read."""
+    weight.store.before_call()
+    use = use_of(weight, padding_idx, is_bag)
+    (pulled,) = operators.pull([use.source], [ids.reshape(-1)], weight.device)
+    if use.padding:
+        is_padding = torch.stack([ids.reshape(-1) == own for own in use.padding]).any(0)
+        row = use.source.padding_row
+        if use.padding_row is None:
+            first = torch.tensor(use.padding[:1], device="cpu")
+            row = operators.pull([use.source], [first], weight.device)[0].rows[0]
+        pulled = operators.with_padding(pulled, row, is_padding)
+    return Pulled(pulled.rows.to(weight.dtype), pulled.index.view_as(ids), pulled.padding_idx)
 
 
 class _Slice(torch.autograd.Function):
@@ -127,36 +160,8 @@ class _Slice(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> Any:
-        _check_backward(ctx.rows)
         values = to_host(gradient).float().clone(memory_format=torch.contiguous_format)
-        return _gradient(ctx.rows, SparseRows(ctx.keys, values), gradient), None
-
-
-_apply_lookup = private.direct_apply(_Lookup)
-
-
-def _in_request(weight: Any, feature: Feature, padding: int | None, shape: Any = None) -> Any:
-    """The output if a served model is answering a request, or `None`. Its pull may wait."""
-    if (request := deferred.current()) is None or weight.requires_grad:
-        return None
-    rows = weight.store
-    rows.is_in_use = True
-    paddings: Any = None if padding is None else [range(rows.count)[padding]]
-    use = Use(rows.table(), rows.dim, paddings, None, False, False)
-    return request.look_up(rows.source, use, feature, weight, rows.attachment.pool_at_nodes, shape)
-
-
-def _look_up(weight: Any, scales: Any, feature: Feature, padding: Any, by_count: bool) -> Any:
-    if not (torch.is_grad_enabled() and weight.requires_grad):
-        if (
-            weight.store.attachment.serve
-            and (rows := _in_request(weight, feature, padding)) is not None
-        ):
-            return rows
-        if scales is None or not torch.is_grad_enabled():
-            return _pull(weight, scales, feature, padding, (False, False))[0]
-    apply = _Lookup.apply if private.is_transformed() else _apply_lookup
-    return apply(weight, scales, (feature, padding, by_count))
+        return _gradient(ctx.rows, None, SparseRows(ctx.keys, values), gradient), None
 
 
 def _copy_of_rows(ids: Any, weight: Any, padding: int | None) -> tuple[Any, Any, int | None]:
@@ -184,21 +189,18 @@ def _embedding(
         )
     if max_norm is not None:
         torch.embedding_renorm_(weight.detach(), input, max_norm, norm_type)
-    is_plain = type(input) is torch.Tensor and input.is_cpu and input.dtype is torch.int64
-    ids = (input.numpy() if is_plain else integers(input)).ravel()
-    feature = Feature("the input", 0, "select", ids, len(ids))
-    shape = None if input.dim() == 1 else (*input.shape, weight.store.dim)
-    is_served = weight.store.attachment.serve
-    if is_served and (rows := _in_request(weight, feature, None, shape)) is not None:
-        return rows
-    if weight.is_cuda:  # each row crosses the bus once
+    if private.is_transformed() and not weight.requires_grad:
+        rows, index, _ = _by_operator(weight, input, padding_idx, False)
+        return functional.embedding(index, rows)
+    ids = integers(input).ravel()
+    if weight.is_cuda and weight.requires_grad:  # each row crosses the bus once
         ids, among = np.unique(ids, return_inverse=True)
         among = to_device(torch.from_numpy(among).view(input.shape), weight.device, torch.int64)
         feature = Feature("the input", 0, "select", ids, len(ids))
-    rows = _look_up(weight, None, feature, padding_idx, scale_grad_by_freq)
-    if weight.is_cuda:
+        rows = _look_up(weight, feature, padding_idx, torch.from_numpy(ids))
         return functional.embedding(among, rows, scale_grad_by_freq=scale_grad_by_freq)
-    return rows if shape is None else rows.view(shape)
+    feature = Feature("the input", 0, "select", ids, len(ids))
+    return _look_up(weight, feature, padding_idx, input, scale_grad_by_freq)
 
 
 def _embedding_bag(
@@ -219,20 +221,20 @@ def _embedding_bag(
         return None
     if scale_grad_by_freq or input.is_nested:
         return None
-    if scales is not None:
-        deferred.settle([scales])
-        if scales.shape != input.shape or isinstance(scales, Remote):
-            return None
-        scales = scales.to("cpu", torch.float32).contiguous().view(-1)
+    if scales is not None and (scales.shape != input.shape or isinstance(scales, Remote)):
+        return None
     if max_norm is not None and weight.store.is_served:
         among, rows, padding_idx = _copy_of_rows(input, weight, padding_idx)
         rest = False, mode, False, per_sample_weights, include_last_offset, padding_idx
         return functional.embedding_bag(among, rows, offsets, max_norm, norm_type, *rest)
     if max_norm is not None:
         torch.embedding_renorm_(weight.detach(), input, max_norm, norm_type)
+    if private.is_transformed() and not weight.requires_grad:
+        pulled = _by_operator(weight, input, padding_idx, True)
+        return pool(pulled, offsets, scales, mode, include_last_offset)
     ids = input if is_plain else integers(input)
     bags = bags_of("the input", 0, checked_mode(mode), ids, offsets, scales, include_last_offset)
-    return _look_up(weight, scales, bags, padding_idx, False)
+    return _look_up(weight, bags, padding_idx)
 
 
 def _index_select(input: Any, dim: int, index: Any, out: Any = None) -> Any:
@@ -249,7 +251,8 @@ def _getitem(weight: Any, index: Any) -> Any:
     rest = [] if len(rest) == 1 and rest[0] is ... else rest
     if not is_table(weight) or len(rest) > 1 or not all(type(own) in (int, slice) for own in rest):
         return None
-    count, ids = weight.store.count, as_ids(ids, weight)
+    count = weight.store.count
+    ids = as_ids(ids, weight) if isinstance(ids, torch.Tensor) or _is_text(ids) else ids
     if isinstance(ids, (np.ndarray, np.integer)) or (
         isinstance(ids, list) and all(type(own) is int for own in ids)
     ):
@@ -279,41 +282,38 @@ LOOKUPS: dict[Any, Callable[..., Any]] = {
 }
 
 
-def _is_common(module: Any, weight: Any, input: Any) -> bool:
-    """Whether a module's call needs neither torch's dispatch nor the checks above, which would take
-    longer than the lookup."""
-    is_plain = is_readable(input) and not (input.is_nested or private.is_observed())
-    return is_plain and module.max_norm is None and is_table(weight)
+def _common_weight(module: Any, input: Any) -> Any:
+    """The weight, if a module's call needs neither torch's dispatch nor the checks above, which
+    would take longer than the lookup."""
+    if not is_readable(input) or input.is_nested or module.max_norm is not None:
+        return None
+    weight = private.own_parameter(module, "weight")
+    return weight if is_table(weight) and not private.is_observed() else None
 
 
 @functools.wraps(nn.Embedding.forward)
 def _embedding_forward(self: Any, input: Any) -> Any:
     is_compiled = torch.compiler.is_dynamo_compiling() or private.compiler_callback()
-    if not is_compiled and _is_common(self, weight := self._parameters.get("weight"), input):
-        ids = input.numpy().astype(np.int64, copy=False)
-        feature = Feature("the input", 0, "select", ids.ravel(), ids.size)
-        shape = None if ids.ndim == 1 else (*ids.shape, weight.store.dim)
-        with private.no_torch_function():
-            if (rows := _in_request(weight, feature, None, shape)) is not None:
-                return rows
-    return nn.Embedding.forward(self, input)
+    if is_compiled or (weight := _common_weight(self, input)) is None:
+        return nn.Embedding.forward(self, input)
+    ids = integers(input).ravel()
+    with private.no_torch_function():
+        feature = Feature("the input", 0, "select", ids, len(ids))
+        return _look_up(weight, feature, self.padding_idx, input, self.scale_grad_by_freq)
 
 
 @functools.wraps(nn.EmbeddingBag.forward)
 def _bag_forward(self: Any, input: Any, offsets: Any = None, per_sample_weights: Any = None) -> Any:
     is_compiled = torch.compiler.is_dynamo_compiling() or private.compiler_callback()
-    is_plain = not is_compiled and per_sample_weights is None
-    if is_plain and _is_common(self, weight := self._parameters.get("weight"), input):
-        ids = input.numpy().astype(np.int64, copy=False)
-        bags = bags_of(
-            "the input", 0, checked_mode(self.mode), ids, offsets, None, self.include_last_offset
-        )
-        with private.no_torch_function():
-            if (rows := _in_request(weight, bags, self.padding_idx)) is not None:
-                return rows
-    return nn.EmbeddingBag.forward(self, input, offsets, per_sample_weights)
+    is_special = is_compiled or per_sample_weights is not None or self.scale_grad_by_freq
+    if is_special or (weight := _common_weight(self, input)) is None:
+        return nn.EmbeddingBag.forward(self, input, offsets, per_sample_weights)
+    mode, has_end = checked_mode(self.mode), self.include_last_offset
+    bags = bags_of("the input", 0, mode, input, offsets, None, has_end)
+    with private.no_torch_function():
+        return _look_up(weight, bags, self.padding_idx)
 
 
-deferred.SHORTCUTS[nn.Embedding.forward] = _embedding_forward
-deferred.SHORTCUTS[nn.EmbeddingBag.forward] = _bag_forward
+requests.SHORTCUTS[nn.Embedding.forward] = _embedding_forward
+requests.SHORTCUTS[nn.EmbeddingBag.forward] = _bag_forward
 private.never_compile(_embedding_forward, _bag_forward, but_its_calls=True)

@@ -22,8 +22,8 @@ from mneme.bundles import BundleVersion
 from mneme.client import Client
 from mneme.errors import InvalidError, MnemeError, QuotaError, TableStateError
 from mneme.table import Table
-from mneme.torch import deferred, filling, initializers, naming
-from mneme.torch.attached import parallel, private, rules, state_dicts, steps
+from mneme.torch import batches, filling, initializers, naming, private, requests
+from mneme.torch.attached import parallel, rules, state_dicts, steps
 from mneme.torch.attached.attachment import AttachError, Attachment, is_restarted, some_of
 from mneme.torch.attached.gradient import RowGradient
 from mneme.torch.attached.remote import Remote, may_assign_data
@@ -131,7 +131,7 @@ def attach(
     _move(model, attachment, modules, {**given, "options": options})
 
     _install_hooks(model)
-    deferred.probe(rows.source for rows in modules if serve)
+    requests.probe(rows.source for rows in modules if serve)
     if version is None:  # a server attaches those in a thread, perhaps during a step
         steps.embeddings.update({own: own.weight.store.name for own in picked.values()})
     for rows in modules:
@@ -224,7 +224,7 @@ def _move(
 def _inits(model: nn.Module, modules: dict[Rows, nn.Module], given: str | None) -> dict[Rows, str]:
     inits, own = {}, torchrec_adapter().initializers(model) if torchrec_adapter() else {}
     for rows, module in modules.items():
-        inits[rows] = given or initializers.of_module(rows.name, module, own.get(module), "attach")
+        inits[rows] = given or initializers.of_module(rows.name, module, own.get(module))
         is_guessed = module.weight.is_meta and not given and module not in own
         if is_guessed and (rows.attachment.fresh or not any(_described([rows]))):
             rows.attachment.say_once(
@@ -326,8 +326,7 @@ def _install_hooks(model: nn.Module) -> None:
     """Leaves hooks on the modules that have attached weights, and on no others."""
     _install_global_hooks()
     holders = {model.get_submodule(name.rpartition(".")[0]) for name, _ in attached(model)}
-    served = [name for name, rows in attached(model) if rows.attachment.serve]
-    deferred.group_lookups(model, {model.get_submodule(own.rpartition(".")[0]) for own in served})
+    wrap_requests(model)
     for module in model.modules():
         private.remove_state_dict_hooks(
             module, (state_dicts.after_state_dict, state_dicts.before_load)
@@ -342,6 +341,25 @@ def _install_hooks(model: nn.Module) -> None:
             module.__prepare_scriptable__ = BeforeScripting(module, _refuse_script)
         elif isinstance(vars(module).get("__prepare_scriptable__"), BeforeScripting):
             del module.__prepare_scriptable__
+
+
+def wrap_requests(model: nn.Module, more: Any = (), add_ids: Any = (), plans: Any = None) -> None:
+    """Joins the lookups of served tables, of the modules in `more`, and of each collection."""
+    sources = dict(more)
+    for name, rows in attached(model):
+        if rows.attachment.serve:
+            sources.setdefault(model.get_submodule(name.rpartition(".")[0]), []).append(rows.source)
+    collections = {}
+    for module in model.modules() if (adapter := torchrec_adapter()) else ():
+        if adapter.is_collection(module) and any(
+            not r.attachment.serve for _, r in attached(module)
+        ):
+            collections[module] = _add_features
+    requests.wrap(model, sources, collections | dict(add_ids), plans)
+
+
+def _add_features(prefetch: Any, collection: nn.Module, features: Any) -> None:
+    batches.add_ids(prefetch, collection, {collection: features}, lambda _: True)
 
 
 class _WithTable:

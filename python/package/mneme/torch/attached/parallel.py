@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from mneme.torch.attached import private
+from mneme.torch import private
 from mneme.torch.attached.attachment import AttachError, Attachment
 from mneme.torch.attached.gradient import NORMS, RowGradient, Sums
 from mneme.torch.attached.weight import attached, rows_of
@@ -98,7 +98,7 @@ def average(attachment: Attachment, ranks: Ranks) -> None:
         is_zero = weight.grad is not None and not parts
         new.append(sums.total() if is_zero else summed(parts[averaged:]))
     for share, rows in zip(shares, ranks.average(tables, new)[0]):
-        share.add(Sums(share.rows, [] if rows is None else [rows]))
+        share.add([] if rows is None else [rows])
 
     own = np.array([[float(share.norm(order)) for order in NORMS] for share in shares])
     for weight, share, told in zip(weights, shares, ranks.stack(own).transpose(1, 2, 0)):

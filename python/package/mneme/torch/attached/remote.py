@@ -11,8 +11,8 @@ from typing import Any, NoReturn
 import numpy as np
 import torch
 
-from mneme.torch import deferred, modules
-from mneme.torch.attached import pieces, private
+from mneme.torch import modules, private
+from mneme.torch.attached import pieces
 from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.stores import Local, Rows, State, Store
 from mneme.torch.gradients import Keys
@@ -284,8 +284,6 @@ def is_left_out(state: Any) -> bool:
 
 def may_assign_data(old: Any, new: Any) -> bool:
     """Refuses `plain.data = weight.data`, after which torch would follow a null pointer."""
-    if type(new) is deferred.Deferred:
-        private.give_memory(new, new.rows)
     if isinstance(new, Remote) and not isinstance(old, Remote):
         new.refuse("sharing `data` with a plain tensor", "assign a clone(), or tie the parameters")
     return isinstance(new, Remote)

@@ -14,8 +14,7 @@ import torch
 from torch import optim
 
 from mneme.errors import LimitError, MnemeError
-from mneme.torch import fence
-from mneme.torch.attached import private
+from mneme.torch import fence, private
 from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.gradient import Sums
 from mneme.torch.attached.remote import LeftOut, OptimizerState, is_left_out

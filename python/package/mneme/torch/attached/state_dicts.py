@@ -7,8 +7,7 @@ from typing import Any
 
 import torch
 
-from mneme.torch import fence, modules
-from mneme.torch.attached import private
+from mneme.torch import fence, modules, private
 from mneme.torch.attached.lookups import is_table
 from mneme.torch.attached.remote import LeftOut, OptimizerState, Remote
 from mneme.torch.attached.stores import LastSteps, Rows, State

@@ -16,7 +16,8 @@ from typing import Any
 import torch
 
 from mneme.errors import MnemeError, NotFiniteError
-from mneme.torch.attached import parallel, private
+from mneme.torch import private
+from mneme.torch.attached import parallel
 from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.gradient import Sums
 from mneme.torch.attached.remote import LeftOut, OptimizerState, is_left_out
@@ -28,6 +29,7 @@ from mneme.torch.gradients import SparseRows
 from mneme.torch.overlap import OverlappingPusher
 from mneme.torch.pushes import Push, Pusher
 from mneme.torch.ranks import is_distributed, push_together
+from mneme.torch.tensors import refuse_captured_step
 
 #: A table, its weight, its parameter group, and its entry of `optimizer.state` if it has one.
 Tables = list[tuple[Rows, Weight, dict[str, Any], dict[str, Any]]]
@@ -212,6 +214,8 @@ def _pushing(optimizer: Any) -> Tables:
     for rows, group in _tables(optimizer):
         if GRAD.__get__(weight := rows.weight) is None:
             continue
+        if last_group is None:
+            refuse_captured_step()
         rows.check_finished()
         if group is not last_group:
             last_group, rule = group, rule_of(optimizer, group)

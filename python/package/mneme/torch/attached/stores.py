@@ -16,10 +16,10 @@ from typing import Any
 import numpy as np
 import torch
 
+from mneme import green, writes
 from mneme.errors import InvalidError, PushError
 from mneme.table import Table
-from mneme.torch import deferred, fence, filling
-from mneme.torch.attached import private
+from mneme.torch import fence, filling, private, requests
 from mneme.torch.attached.attachment import AttachError, Attachment
 from mneme.torch.gradients import Keys
 from mneme.torch.lookup import Source
@@ -160,7 +160,9 @@ class Rows(Store):
         table = self.attachment.opened.get(self.name)
         table = table or filling.when_created(self.attachment.client, self.name)
         self.check_fit(table._shape())
-        return Source(table, None)
+        source = Source(table, None)
+        source.size = self.count
+        return source
 
     def create_again(self, **changes: Any) -> None:
         """Replaces a table that this `attach` has created, and that a checkpoint will fill."""
@@ -200,6 +202,12 @@ class Rows(Store):
 
     def table(self) -> Table:
         """The handle for a call."""
+        self.before_call()
+        table = self.source.table
+        return table if self.attachment.serve else table._without_staleness()
+
+    def before_call(self) -> None:
+        """Waits for the last step, and refuses rows that differ from the weight's `data`."""
         if unfinished:
             self.source.wait_for_step()
         if self.assigned is not None:
@@ -210,8 +218,6 @@ class Rows(Store):
                     f"a tensor was changed after it had become the data of table '{self.name}', "
                     "which holds a copy: change weight.data itself"
                 )
-        table = self.source.table
-        return table if self.attachment.serve else table._without_staleness()
 
     def fits(self, count: int | None = None) -> bool:
         """Whether so many rows, or all, are within the limit."""
@@ -300,9 +306,11 @@ class Rows(Store):
         if (now := time.monotonic()) > self.confirmed_at + KEPT_CHECK_S and self.kept is not None:
             table.pull([0])
             self.confirmed_at = now
-        with self._keeping.setdefault(os.getpid(), threading.Lock()):
+        if (kept := self.kept) is not None and kept[0] == (table._generation(), dtype, device):
+            return kept[1]
+        with green.holding(self._keeping.setdefault(os.getpid(), threading.Lock())):
             wanted = table._generation(), dtype, device
-            if self.kept is None or self.kept[0] != wanted:
+            if (kept := self.kept) is None or kept[0] != wanted:
                 self.kept = None
                 if not wanted[0]:
                     return None
@@ -310,13 +318,15 @@ class Rows(Store):
                     values = torch.empty(self.count, self.dim, dtype=dtype, device=device)
                     for own in self.pieces():  # each within a server's short deadline
                         values[own] = self._pull(np.arange(own.start, own.stop))
-                self.kept = wanted, values
+                if values.is_cuda:  # other requests may read them on other streams
+                    torch.cuda.current_stream(values.device).synchronize()
+                kept = self.kept = wanted, values
                 self.confirmed_at = now
-            return self.kept[1]
+            return kept[1]
 
     def read(self, keys: Keys) -> torch.Tensor:
         self.whole_reads.rows += len(keys)
-        if request := deferred.current():
+        if request := requests.current():
             request.at_end.add(self.whole_reads.on_request)
         return self._pull(keys)
 
@@ -337,7 +347,7 @@ class Rows(Store):
             line = f"the ranks write different values to table '{self.name}'"
             warnings.warn(f"{line}: only those of rank 0 count", stacklevel=1)
         self.version += 1
-        with together(ranks, "a write"):
+        with writes.changing([self.name]), together(ranks, "a write"):
             fence.check([self.source])
             is_initializer = self.has_skipped and not (self.is_in_use or self.is_loading)
             is_skipped = is_initializer and not (self.is_writable or self.is_served)

@@ -11,8 +11,8 @@ import numpy as np
 import torch
 
 from mneme.errors import OutOfRangeError
-from mneme.torch import deferred
-from mneme.torch.attached import pieces, private
+from mneme.torch import private
+from mneme.torch.attached import pieces
 from mneme.torch.attached.gradient import RowGradient, Sums
 from mneme.torch.attached.lookups import LOOKUPS, is_ids, is_table
 from mneme.torch.attached.remote import DETACH, Fetched, OptimizerState, Remote, type_after
@@ -58,11 +58,7 @@ class Weight(Remote):
     @classmethod
     @torch.compiler.disable(reason=f"it reads an attached table: for one graph, {DETACH}")
     def _call_between_graphs(cls, function: Any, args: Any, kwargs: Any) -> Any:
-        found = cls._call(function, args, kwargs)
-        # The guards of the next graph would pull the rows at once, and at a higher cost.
-        if type(found) is deferred.Deferred and private.is_called_by_compiled_code():
-            deferred.settle([found])
-        return found
+        return cls._call(function, args, kwargs)
 
     @classmethod
     def _call(cls, function: Any, args: Any, kwargs: Any) -> Any:
@@ -80,7 +76,6 @@ class Weight(Remote):
                 "torch.distributed.checkpoint"
             ):
                 return RowGradient(Sums(args[0].store, []), args[0].dtype, args[0].device)
-            deferred.settle((args, [*kwargs.values()]))
             found = function(*args, **kwargs)
             for view in found if type(found) is tuple else (found,):
                 if isinstance(view, Remote) and view.grad_fn is not None:

@@ -1,4 +1,8 @@
-"""Every use that attached tables make of torch's private API."""
+"""Every use of torch's private API.
+
+Each name is looked up by `_find`, so a torch that lacks one can still be imported with mneme.
+`attach` and `serve` then refuse it. The modules work without any: what they use has a fallback.
+"""
 
 from __future__ import annotations
 
@@ -8,45 +12,33 @@ import functools
 import operator
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
-from itertools import islice
 from types import FrameType
 from typing import Any
 
 import torch
+import torch._dynamo
+from torch import nn
 
-_NEEDED = (
+#: What `check` tests. The names of `_find` are added to these.
+_NAMES = [
     "Tensor._backward_hooks",
-    "Tensor._make_wrapper_subclass",
     "Tensor._post_accumulate_grad_hooks",
     "Tensor._version",
-    "_C.DisableTorchFunctionSubclass",
-    "_C._EnableTorchFunction",
-    "_C._ForceDispatchKeyGuard",
-    "_C._are_functorch_transforms_active",
-    "_C._disabled_torch_function_impl",
-    "_C._dynamo.eval_frame.get_eval_frame_callback",
-    "_C._dynamo.eval_frame.set_code_exec_strategy",
-    "_C._is_alias_of",
-    "_C.DispatchKey.PythonTLSSnapshot",
-    "_C._set_throw_on_mutable_data_ptr",
-    "_C._storage_Use_Count",
-    "_C._swap_tensor_impl",
-    "_dynamo.utils.orig_code_map",
-    "_functionalize_unsafe_set",
-    "_guards.CompileContext.try_get",
-    "autograd.Variable._execution_engine.queue_callback",
-    "distributed.distributed_c10d._get_process_group_store",
-    "nn.Module._apply",
+    "UntypedStorage._cdata",
+    "nn.Module._replicate_for_data_parallel",
     "nn.parallel.DistributedDataParallel._build_debug_param_to_name_mapping",
     "nn.parallel.DistributedDataParallel._build_params_for_reducer",
     "ops.aten._amp_foreach_non_finite_check_and_unscale_",
     "ops.aten._foreach_norm",
-    "ops.aten._has_compatible_shallow_copy_type",
     "ops.aten._to_copy.default._schema",
-    "utils._foreach_utils._foreach_supported_types",
-    "utils._pytree.tree_leaves",
-    "utils._pytree.tree_map_only",
-    "utils.swap_tensors",
+]
+
+#: The attributes that each module and each optimizer must have.
+_OF_MODULES = (
+    "_buffers _load_state_dict_pre_hooks _non_persistent_buffers_set _parameters _state_dict_hooks"
+)
+_OF_OPTIMIZERS = (
+    "_optimizer_state_dict_post_hooks _optimizer_step_post_hooks _optimizer_step_pre_hooks"
 )
 
 #: The names of operators, and the prefix of those that take lists.
@@ -54,92 +46,167 @@ CONVERT = "_to_copy"
 UNSCALE = "_amp_foreach_non_finite_check_and_unscale_"
 FOREACH = "_foreach_"
 
+#: The method by which `DataParallel` copies a module.
+REPLICATE = "_replicate_for_data_parallel"
 
-NO_TORCH_FUNCTION: Any = getattr(torch._C, "_disabled_torch_function_impl", None)
+
+def _find(name: str, fallback: Any = None) -> Any:
+    _NAMES.append(name)
+    try:
+        return operator.attrgetter(name)(torch)
+    except AttributeError:
+        return fallback
+
+
+def _never(*_: object) -> bool:
+    return False
+
+
+NO_TORCH_FUNCTION = _find("_C._disabled_torch_function_impl")
 
 #: A context in which no subclass's `__torch_function__` is called.
-no_torch_function: Any = getattr(torch._C, "DisableTorchFunctionSubclass", None)
+no_torch_function = _find("_C.DisableTorchFunctionSubclass")
 
 #: Whether a transform of functorch is active.
-is_transformed: Any = getattr(torch._C, "_are_functorch_transforms_active", None)
+is_transformed = _find("_C._are_functorch_transforms_active", _never)
 
 #: Returns what `torch.compile` gives each new frame to: `None` outside of a compiled function.
-compiler_callback: Any = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", None)
+compiler_callback = _find("_C._dynamo.eval_frame.get_eval_frame_callback", lambda: None)
 
-#: Exchanges what two tensors are in C++, without the checks of `swap`.
-swap_contents: Any = getattr(torch._C, "_swap_tensor_impl", None)
+#: Whether the running backward pass has `retain_graph`.
+keeps_graph = _find("_C._autograd._get_current_graph_task_keep_graph", lambda: True)
+
+#: Whether a tensor stands for zeros, and has no memory.
+is_zero_tensor = _find("Tensor._is_zerotensor", _never)
+
+#: Makes a call when the running backward pass ends.
+after_backward = _find("autograd.Variable._execution_engine.queue_callback", _never)
+
+#: `embedding_bag` with a `padding_idx` that does not fix the number of rows in a trace.
+embedding_bag = _find("ops.aten._embedding_bag", torch.embedding_bag)
+
+#: The key-value store of a process group.
+store_of = _find("distributed.distributed_c10d._get_process_group_store", lambda _: None)
+
+#: The elements of nested lists, tuples and dicts.
+leaves = _find("utils._pytree.tree_leaves")
+
+#: Takes a type, a function and such a tree, and changes the elements of that type.
+map_leaves = _find("utils._pytree.tree_map_only")
+
+#: Whether two tensors have the same storage.
+is_alias = _find("_C._is_alias_of")
+
+FakeTensorMode = _find("_subclasses.fake_tensor.FakeTensorMode")
+DispatchMode = _find("utils._python_dispatch.TorchDispatchMode", object)
+
+_make_wrapper = _find("Tensor._make_wrapper_subclass")
+_forbid_data_ptr = _find("_C._set_throw_on_mutable_data_ptr")
+_set_strategy = _find("_C._dynamo.eval_frame.set_code_exec_strategy")
+_Strategy = _find("_C._dynamo.eval_frame._FrameExecStrategy")
+_Action = _find("_C._dynamo.eval_frame._FrameAction")
+_compile_context = _find("_guards.CompileContext.try_get")
+_is_batched = _find("_C._functorch.is_batchedtensor", _never)
+_is_legacy_batched = _find("_C._functorch.is_legacy_batchedtensor", _never)
+_has_forward_mode = _find("_C._is_fwd_grad_enabled")
+_has_function_mode = _find("_C._is_torch_function_mode_enabled", _never)
+_function_modes = _find("_C._len_torch_function_stack")
+_dispatch_modes = _find("_C._len_torch_dispatch_stack")
+_is_tracing = _find("_C._is_tracing", torch.jit.is_tracing)
+_enable_torch_function = _find("_C._EnableTorchFunction")
+_force_keys = _find("_C._ForceDispatchKeyGuard")
+_included_keys = _find("_C._dispatch_tls_local_include_set", _never)
+_excluded_keys = _find("_C._dispatch_tls_local_exclude_set", _never)
+_storage_users = _find("_C._storage_Use_Count")
+_snapshot_key = _find("_C.DispatchKey.PythonTLSSnapshot.name")
+_can_assign_data = _find("ops.aten._has_compatible_shallow_copy_type.default")
+_convert_module = _find("nn.Module._apply.__code__")
+_types_in_lists = _find("utils._foreach_utils._foreach_supported_types")
 
 with torch.inference_mode(False):
     #: The dispatch keys that a thread without modes includes and excludes.
-    _KEYS = torch._C._dispatch_tls_local_include_set(), torch._C._dispatch_tls_local_exclude_set()
+    _KEYS = _included_keys(), _excluded_keys()
+
+
+def _lacking() -> Iterator[str]:
+    module, optimizer = nn.Module(), torch.optim.SGD([torch.empty(0, device="cpu")])
+    wanted = [("torch", torch, name) for name in _NAMES]
+    wanted += [("Module", module, name) for name in _OF_MODULES.split()]
+    wanted += [("Optimizer", optimizer, name) for name in _OF_OPTIMIZERS.split()]
+    for owner_name, owner, name in wanted:
+        try:
+            operator.attrgetter(name)(owner)
+        except AttributeError:
+            yield f"{owner_name}.{name}"
 
 
 def check() -> None:
     """Refuses a torch that lacks one of the names."""
-    for name in _NEEDED:
-        try:
-            operator.attrgetter(name)(torch)
-        except AttributeError:
-            raise ImportError(
-                f"attach needs torch.{name}, which torch {torch.__version__} lacks: install a "
-                "torch from 2.10 to 2.16, or use mneme.torch.Embedding"
-            ) from None
+    for name in _lacking():
+        raise ImportError(
+            f"attach and serve need {name}, which torch {torch.__version__} lacks: install a "
+            "torch from 2.10 to 2.13, or use mneme.torch.Embedding"
+        )
 
 
 def without_storage(cls: type, geometry: tuple[Any, ...], dtype: Any, device: Any) -> Any:
     """A tensor of a subclass, with these sizes, strides and offset."""
-    make = torch.Tensor._make_wrapper_subclass
-    tensor = make(cls, *geometry, None, dtype, torch.strided, device)
-    torch._C._set_throw_on_mutable_data_ptr(tensor)
+    tensor = _make_wrapper(cls, *geometry, None, dtype, torch.strided, device)
+    _forbid_data_ptr(tensor)
     return tensor
 
 
 def never_compile(*functions: Any, but_its_calls: bool = False) -> None:
     """Makes `torch.compile` run these as they are. `torch.compiler.disable` costs for each call."""
-    frames: Any = torch._C._dynamo.eval_frame
-    if hasattr(frames, "set_code_exec_strategy"):
-        skip, default = frames._FrameAction.SKIP, frames._FrameAction.DEFAULT
-        strategy = frames._FrameExecStrategy(skip, default if but_its_calls else skip)
-        for function in functions:
-            frames.set_code_exec_strategy(function.__code__, strategy)
+    for function in functions if _set_strategy and _Strategy and _Action else ():
+        calls = _Action.DEFAULT if but_its_calls else _Action.SKIP
+        _set_strategy(function.__code__, _Strategy(_Action.SKIP, calls))
 
 
 def is_observed() -> bool:
-    """Whether a tracer or a mode wants to see this thread's calls of torch."""
-    return bool(torch._C._is_torch_function_mode_enabled() or torch._C._is_tracing())
+    """Whether a tracer, a transform or a mode wants to see this thread's calls of torch."""
+    return bool(_has_function_mode() or _is_tracing() or is_transformed())
+
+
+def is_batched(gradient: torch.Tensor | None) -> bool:
+    """Whether a gradient comes from `is_grads_batched` or `vmap`, and so has no memory to read."""
+    return gradient is not None and bool(_is_legacy_batched(gradient) or _is_batched(gradient))
+
+
+def is_in_recorded_function() -> bool:
+    """Whether the caller is in the `forward` of an autograd function that has a backward pass.
+
+    Reentrant activation checkpointing runs a block there without gradients, and later with them.
+    """
+    if _has_forward_mode() or torch.is_inference_mode_enabled():  # `no_grad` leaves that mode on
+        return False
+    firsts = (
+        frame.f_locals.get(frame.f_code.co_varnames[0])
+        for frame in _frames()
+        if frame.f_code.co_name == "forward" and frame.f_code.co_argcount
+    )
+    kind = torch.autograd.function.BackwardCFunction
+    return any(isinstance(own, kind) and own.next_functions for own in firsts)
 
 
 def without_modes() -> Any:
     """A context that sets this thread's modes aside, such as `no_grad` and `autocast`, so that
     other greenlets can run. `None` if it cannot."""
-    has_stack = torch._C._len_torch_function_stack() or torch._C._len_torch_dispatch_stack()
-    return None if has_stack or is_transformed() or is_compiler_at_work() else _without_modes()
+    if not (_function_modes and _dispatch_modes and _compile_context and _force_keys):
+        return None
+    is_busy = _function_modes() or _dispatch_modes() or is_transformed() or _compile_context()
+    return None if is_busy or not _enable_torch_function else _without_modes()
 
 
 @contextlib.contextmanager
 def _without_modes() -> Iterator[None]:
-    c: Any = torch._C
     dtypes = {device: torch.get_autocast_dtype(device) for device in ("cpu", "cuda")}
     try:
-        with (
-            c._EnableTorchFunction(),
-            torch.inference_mode(False),
-            c._ForceDispatchKeyGuard(*_KEYS),
-        ):
+        with _enable_torch_function(), torch.inference_mode(False), _force_keys(*_KEYS):
             yield
     finally:
         for device, dtype in dtypes.items():
             torch.set_autocast_dtype(device, dtype)
-
-
-def is_compiler_at_work() -> bool:
-    """Whether this thread compiles. `torch.compiler.is_compiling` is true if any does."""
-    return torch._guards.CompileContext.try_get() is not None
-
-
-def is_compiler_error(error: BaseException) -> bool:
-    """Whether `torch.compile` has raised it."""
-    return type(error).__module__ == "torch._dynamo.exc"
 
 
 def direct_apply(function: Any) -> Any:
@@ -153,25 +220,14 @@ def on_data_assignment(is_allowed: Callable[[Any, Any], bool]) -> object:
     No method of `new` learns of that assignment. If it is false, torch decides. The result
     must be kept alive.
     """
-    op = torch.ops.aten._has_compatible_shallow_copy_type.default
 
     def ask(old: Any, new: Any) -> Any:
         with no_torch_function():
-            return is_allowed(old, new) or op.decompose(old, new)
+            return is_allowed(old, new) or _can_assign_data.decompose(old, new)
 
     library = torch.library.Library("aten", "IMPL")
-    library.impl(op, ask, "PythonTLSSnapshot")
+    library.impl(_can_assign_data, ask, _snapshot_key)
     return library
-
-
-def leaves(tree: Any) -> Any:
-    """The elements of nested lists, tuples and dicts."""
-    return torch.utils._pytree.tree_leaves(tree)
-
-
-def map_leaves(kind: type, change: Callable[[Any], Any], tree: Any) -> Any:
-    """Changes those of the elements that have this type."""
-    return torch.utils._pytree.tree_map_only(kind, change, tree)
 
 
 def written(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> list[Any]:
@@ -185,7 +241,7 @@ def written(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> list[Any]:
 
 def version(tensor: torch.Tensor) -> int:
     """A number that grows with each change in place. An inference tensor has none."""
-    return 0 if tensor.is_inference() else int(tensor._version)
+    return 0 if tensor.is_inference() else int(getattr(tensor, "_version", 0))
 
 
 def count_step(count: torch.Tensor) -> int:
@@ -199,24 +255,9 @@ def count_step(count: torch.Tensor) -> int:
     return number
 
 
-def is_alias(one: torch.Tensor, other: torch.Tensor) -> bool:
-    """Whether two tensors have the same storage."""
-    return bool(torch._C._is_alias_of(one, other))
-
-
-def give_memory(tensor: torch.Tensor, other: torch.Tensor) -> None:
-    """Gives a tensor without storage that of another."""
-    torch._functionalize_unsafe_set(tensor, other)
-
-
 def has_alias(tensor: torch.Tensor) -> bool:
     """Whether any other tensor has its storage."""
-    return bool(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) > 2)
-
-
-def after_backward(call: Callable[[], object]) -> None:
-    """Makes a call when the running backward pass ends."""
-    torch.autograd.Variable._execution_engine.queue_callback(call)
+    return bool(_storage_users(tensor.untyped_storage()._cdata) > 2)
 
 
 def is_converting_module() -> bool:
@@ -224,7 +265,7 @@ def is_converting_module() -> bool:
 
     Its operators are those of any copy, but their result must stay the table.
     """
-    return any(frame.f_code is torch.nn.Module._apply.__code__ for frame in _frames())
+    return any(frame.f_code is _convert_module for frame in _frames())
 
 
 def is_called_by(package: str) -> bool:
@@ -232,16 +273,6 @@ def is_called_by(package: str) -> bool:
     plumbing = ("mneme.", "torch._", "torch.overrides", "torch.utils.")
     names = (frame.f_globals.get("__name__", "") for frame in _frames())
     return next((own for own in names if not own.startswith(plumbing)), "").startswith(package)
-
-
-def is_called_by_compiled_code() -> bool:
-    """Whether `torch.compile` has rewritten the innermost caller outside mneme and torch.
-
-    It leaves a loop as it is if the graph breaks there.
-    """
-    libraries = ("mneme.", "torch.")
-    callers = (f for f in _frames() if not f.f_globals.get("__name__", "").startswith(libraries))
-    return any(own.f_code in torch._dynamo.utils.orig_code_map for own in islice(callers, 1))
 
 
 def is_within(package: str) -> bool:
@@ -258,7 +289,7 @@ def _frames() -> Iterator[FrameType]:
 
 def allow_in_lists(kind: type) -> None:
     """Lets clipping use its kernels for lists although such a tensor is among the gradients."""
-    torch.utils._foreach_utils._foreach_supported_types.append(kind)
+    _types_in_lists.append(kind)
 
 
 def swap(parameter: torch.Tensor, other: torch.Tensor) -> None:
@@ -272,6 +303,21 @@ def swap(parameter: torch.Tensor, other: torch.Tensor) -> None:
 def own_parameter(module: torch.nn.Module, name: str) -> Any:
     """A module's parameter or `None`, without running a property of that name."""
     return module._parameters.get(name)
+
+
+def put_parameter(module: torch.nn.Module, name: str, tensor: torch.Tensor) -> None:
+    """Replaces a module's parameter without any check or hook."""
+    module._parameters[name] = tensor
+
+
+def has_own_state(module: torch.nn.Module) -> bool:
+    """Whether a module has parameters or buffers, apart from those of its submodules."""
+    return bool(module._parameters or module._buffers)
+
+
+def unsaved_buffers(module: torch.nn.Module) -> list[str]:
+    """The names of a module's own buffers that a `state_dict` leaves out."""
+    return list(module._non_persistent_buffers_set)
 
 
 def remove_state_dict_hooks(module: torch.nn.Module, unwanted: Collection[Any]) -> None:

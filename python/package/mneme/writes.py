@@ -1,0 +1,67 @@
+"""Counts the changes that this process makes to tables, so that prefetched rows can be discarded.
+
+A change is counted when it has ended or failed, before the program learns of that. Rows that were
+read before are then known to be old, and later reads see the change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+#: The changes of each table that `mneme.torch` reads, by its `short_name`.
+counts: dict[str, int] = {}
+
+#: Each is called after a change of one of those tables.
+listeners: list[Callable[[], None]] = []
+
+#: The `on_changed` of each is told the keys of `note_keys`.
+watchers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+
+
+def short_name(table: Any) -> str:
+    """The name of a table or handle without its tenant."""
+    return str(getattr(table, "name", table)).rpartition("/")[2]
+
+
+def note(tables: Iterable[Any] | None = None) -> None:
+    """Counts a change of these tables, or of all. A step of `mneme.torch` reports its own keys."""
+    if tables is None:
+        names = list(counts)
+    else:
+        names = [short_name(own) for own in tables if not getattr(own, "_is_of_step", False)]
+        names = [name for name in names if name in counts]
+    for name in names:
+        counts[name] += 1
+    for listener in listeners if names else ():
+        listener()
+
+
+def note_keys(changed: Iterable[tuple[str, Any]], but: object = None) -> None:
+    """Counts a change of only some keys of each table, which is given by its `short_name`."""
+    by_name: dict[str, list[Any]] = {}
+    for name, keys in changed:
+        if name in counts:
+            by_name.setdefault(name, []).append(keys)
+    for name in by_name:
+        counts[name] += 1
+    for watcher in [own() for own in watchers.valuerefs()]:
+        if watcher is not None and watcher is not but:
+            watcher.on_changed(by_name)
+
+
+def discard_all() -> None:
+    """Counts a change of all tables that another process has made."""
+    for name in list(counts):
+        counts[name] += 1
+
+
+@contextlib.contextmanager
+def changing(tables: Iterable[Any] | None = None) -> Iterator[None]:
+    """The block may change these tables, or any."""
+    try:
+        yield
+    finally:
+        note(tables)

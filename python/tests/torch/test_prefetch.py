@@ -1,0 +1,274 @@
+"""Prefetching changes no bit. As a program this is one of two ranks.
+
+usage: test_prefetch.py CLIENT_TOML FOLDER, with RANK set
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import os
+import subprocess
+import sys
+from unittest import mock
+
+import mneme
+import mneme.torch
+import numpy as np
+import pytest
+import torch
+from mneme.torch import prefetch
+from test_training import Server
+from torch import distributed, nn
+
+ROWS = 1000
+RANK_TABLES = 26 if "MNEME_SOAK" in os.environ else 2
+
+_numbers = itertools.count()
+
+
+class Job:
+    """Trains `count` tables of several kinds, with Zipf ids, clipping and an overflow."""
+
+    def __init__(self, client, way, count, prefix=None, **options):
+        prefix, self.way = prefix or f"ahead{next(_numbers)}", way
+        torch.manual_seed(0)
+        common = {"init": "constant:0.3", "shards": 2}
+        common["durability"] = options.pop("durability", "memory")
+        if way == "attach":
+            bags = [nn.EmbeddingBag(ROWS, 4, padding_idx=1, device="meta") for _ in range(count)]
+            self.model = nn.ModuleList([nn.ModuleList(bags), nn.Linear(4 * count, 1)])
+            self.tables = []
+            for kind, own in ("dense", bags[::2]), ("hashed", bags[1::2]):
+                more = {"kind": kind, "filter": lambda _, bag, own=own: bag in own, **common}
+                made = mneme.torch.attach(self.model, client, prefix, **more, **options)
+                self.tables += made.values()
+            self.optimizer = torch.optim.Adam(self.model.parameters(), 0.1)
+            return
+        kinds = [{"kind": "dense", "rows": ROWS}, {"admit_after": 2}, {"key_type": "string"}]
+        self.tables = [
+            client.create_table(f"{prefix}-{at}", dim=4, exist_ok=True, **common, **kinds[at % 3])
+            for at in range(count)
+        ]
+        bags = nn.ModuleList(map(mneme.torch.EmbeddingBag, self.tables))
+        self.model = nn.ModuleList([bags, nn.Linear(4 * count, 1)])
+        sparse = mneme.torch.Optimizer(self.model, 0.1, **options)
+        self.optimizer = mneme.torch.CombinedOptimizer(
+            torch.optim.SGD(self.model.parameters(), 0.1), sparse
+        )
+
+    def batches(self, steps, seed=0):
+        for step in range(steps):
+            ids = np.random.default_rng([seed, step]).zipf(1.3, (len(self.tables), 8, 3)) % ROWS
+            ids = [self.keys(table, own) for table, own in zip(self.tables, ids)]
+            yield step, ids
+
+    @staticmethod
+    def keys(table, ids):
+        return ids.astype(str) if table.key_type == "string" else torch.from_numpy(ids)
+
+    @staticmethod
+    def ids(batch):
+        return {f"0.{at}": own for at, own in enumerate(batch[1])}
+
+    def train(self, batches, after_step=lambda _: None):
+        """Returns the losses, and then all rows."""
+        scaler, losses = torch.amp.GradScaler("cpu"), []
+        for step, ids in batches:
+            self.optimizer.zero_grad()
+            pooled = torch.cat([bag(own) for bag, own in zip(self.model[0], ids)], 1)
+            losses.append((loss := self.model[1](pooled).square().mean()).detach())
+            scaler.scale(loss * (math.inf if step == 3 else 1)).backward()
+            scaler.unscale_(self.optimizer)
+            if self.way == "attach":
+                nn.utils.clip_grad_norm_(self.model.parameters(), 0.5)
+            else:
+                self.optimizer.clip_grad_norm_(0.5)
+            scaler.step(self.optimizer)
+            scaler.update()
+            after_step(step)
+        mneme.torch.flush(self.model)
+        rows = [own.pull(self.keys(own, np.arange(ROWS))) for own in self.tables]
+        return [torch.stack(losses), *map(torch.from_numpy, rows)]
+
+    def ahead(self, batches):
+        return prefetch(self.model, batches, self.ids)
+
+
+def assert_equal(found, wanted):
+    torch.testing.assert_close(found, wanted, atol=0, rtol=0)
+
+
+@pytest.mark.parametrize(
+    ("way", "count", "overlap"),
+    [("attach", 26, False), ("attach", 2, True), ("modules", 3, False), ("modules", 3, True)],
+)
+def test_a_step_makes_at_most_two_pulls_and_has_the_same_bits(remote, pulls, way, count, overlap):
+    def after_step(_):
+        counts.append(len(pulls))
+        pulls.clear()
+
+    plain, job = (Job(remote, way, count, overlap=overlap) for _ in range(2))
+    wanted, counts = plain.train(plain.batches(8)), []
+    assert_equal(job.train(job.ahead(job.batches(8)), after_step), wanted)
+    assert max(counts[1:]) == 2
+
+
+def test_the_first_lookup_pulls_only_the_rows_that_were_pushed(remote, create):
+    def pulled():
+        return remote.stats()["tables"][table.name]["pulls"]["keys"]
+
+    table = remote.table(create(kind="dense", rows=100).name)
+    module = mneme.torch.Embedding(table)
+    sparse, before = mneme.torch.Optimizer(module, 1), pulled()
+    for ids in prefetch(module, [range(10), range(8, 50)], lambda own: {module: own}):
+        (rows := module(ids)).sum().backward()
+        sparse.step()
+    assert rows[:3, 0].tolist() == [-1, -1, 0] and pulled() - before == 10 + 42 + 2
+
+
+@pytest.mark.parametrize("change", ["push", "background", "erase", "weight", "load", "reset"])
+def test_any_other_change_discards_a_prefetch(cluster, remote, tmp_path, change):
+    def run(wrap):
+        def after_step(step):
+            table, keys = cluster.table(job.tables[0].name), np.arange(ROWS)
+            if step == 0 and change == "load":
+                mneme.torch.save(job.model, tmp_path)
+            if step == 1:
+                {
+                    "push": lambda: table.push(keys, np.ones((ROWS, 4)), mode="add"),
+                    "background": lambda: table.push_async(
+                        keys, np.ones((ROWS, 4)), "add"
+                    ).result(),
+                    "erase": lambda: cluster.erase(job.tables[1].name, keys),
+                    "weight": lambda: job.model[0][0].weight.data.mul_(2),
+                    "load": lambda: mneme.torch.load(job.model, tmp_path),
+                    "reset": job.tables[1].reset,
+                }[change]()
+
+        job = Job(remote, "attach", 2)
+        return job.train(wrap(job)(job.batches(3)), after_step)
+
+    assert_equal(run(lambda job: job.ahead), run(lambda _: iter))
+
+
+@pytest.mark.parametrize("wrong", [lambda ids: ids[:1], lambda ids: ids + 7, lambda ids: -ids])
+def test_wrong_ids_cost_only_time(remote, wrong):
+    def ids(batch):
+        given = Job.ids(batch).items()
+        return {name: torch.cat([own[1:], wrong(own)]) for name, own in given}
+
+    plain, job = (Job(remote, "attach", 4) for _ in range(2))
+    assert_equal(job.train(prefetch(job.model, job.batches(3), ids)), plain.train(plain.batches(3)))
+    assert [*map(len, job.tables)] == [*map(len, plain.tables)]
+
+
+def test_only_lookups_that_train_create_rows(remote, create):
+    tables = [remote.table(create(init="constant:1", default=7).name) for _ in range(2)]
+    model = nn.ModuleList(map(mneme.torch.Embedding, tables))
+    for at in prefetch(model, range(5), lambda own: {"0": [own], "1": [own]}):
+        model[0].train(at != 2), model[1].train(at < 2)
+        assert [own([at])[0, 0] for own in model] == [7 if at == 2 else 1, 1 if at < 2 else 7]
+    assert [*map(len, tables)] == [4, 2]
+
+
+def test_a_step_that_is_finished_later_leaves_no_stale_row(remote, create):
+    table = remote.table(create().name)
+    module = mneme.torch.Embedding(table)
+    sparse, refusal = mneme.torch.Optimizer(module, 1), mneme.PushError("no")
+    refusal._position = 0  # of the table in the call
+    for at in prefetch(module, range(3), lambda _: {module: [1]}):
+        assert (rows := module([1]))[0, 0] == -at
+        rows.sum().backward()
+        refused = mock.patch.object(remote, "_push_all", side_effect=refusal)
+        with refused, contextlib.suppress(mneme.PushError):
+            sparse.step()
+        module([1])
+        sparse.step()
+
+
+def test_the_loop_is_that_of_the_batches(remote, create):
+    def failing():
+        yield from ([1], [2])
+        raise KeyError
+
+    module, seen = mneme.torch.Embedding(remote.table(create().name)), []
+    batches = prefetch(module, [[1], [2], [3]], lambda own: {"": own})
+    assert len(batches) == 3 and list(batches) == list(batches) == [[1], [2], [3]]
+    for _ in batches:
+        break
+    assert not mneme.torch.prefetches.current
+    with pytest.raises(KeyError):
+        seen.extend(prefetch(module, failing(), lambda own: {"": own}))
+    assert seen == [[1], [2]]
+    with pytest.raises(TypeError, match="are for a Sequential"):
+        list(prefetch(nn.Sequential(module), [[1]], lambda own: {"": own}))
+
+
+def test_the_prefetch_of_a_module_is_exact_and_used_once(remote, create, pulls):
+    table = remote.table(create(init="constant:1").name)
+    module = mneme.torch.Embedding(table)
+    sparse = mneme.torch.Optimizer(module, 1)
+    for ids in [9], [1, 2], [2, 3], [2, 4]:
+        module.prefetch(ids)
+    assert len(table) == 0
+    module([1, 2]).sum().backward()
+    sparse.step()
+    assert module([2, 3])[:, 0].tolist() == [0, 1] and len(module._prefetched) == 1
+    table.push([4], [[5.0] * 4], mode="assign")
+    assert module([2, 4])[:, 0].tolist() == [0, 5] and not module._prefetched
+    module.prefetch([2])
+    pulls.clear()
+    assert module([4])[0, 0] == module.eval()([4])[0, 0] == 5 and pulls == [1, 1]
+
+
+def test_two_ranks_keep_their_bits_while_a_node_is_killed(tmp_path):
+    server, ranks = Server(tmp_path), []
+    try:
+        for rank in "01":
+            command = [sys.executable, __file__, server.config, tmp_path]
+            environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "RANK": rank}
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+            ranks.append(subprocess.Popen(command, env=environment, **pipes))
+        assert ranks[0].stdout.readline() == b"kill\n"
+        server.restart()
+        for rank in ranks:
+            rank.stdin.close()
+        assert [rank.wait(300) for rank in ranks] == [0, 0]
+    finally:
+        for rank in ranks:
+            rank.kill()
+            rank.wait()
+            rank.stdin.close(), rank.stdout.close()
+        server.kill()
+
+
+def as_rank(client, rank):
+    def run(name, way, count, steps, **options):
+        def after_step(step):
+            if step == 5:  # only one rank knows of this change
+                mneme.torch.flush(job.model)
+                if rank == 0:
+                    job.tables[0].push(range(ROWS), np.ones((ROWS, 4)), mode="add")
+                distributed.barrier()
+            if name == "killed" and step == 100:
+                print("kill", flush=True)
+            if name == "killed" and step == 150:
+                sys.stdin.read()
+
+        job = Job(client, way, count, f"{name}-{way}-{steps}", durability="disk", **options)
+        batches = job.batches(steps, seed=rank)
+        return job.train(batches if name == "plain" else job.ahead(batches), after_step)
+
+    assert_equal(*(run(name, "attach", RANK_TABLES, 200) for name in ("killed", "plain")))
+    assert_equal(*(run(name, "modules", 3, 10, overlap=True) for name in ("ahead", "plain")))
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    store, rank = distributed.FileStore(f"{sys.argv[2]}/store", 2), int(os.environ["RANK"])
+    distributed.init_process_group("gloo", store=store, rank=rank, world_size=2)
+    with mneme.connect(sys.argv[1], path="tcp", deadline=120) as client:
+        as_rank(client, rank)
+    distributed.destroy_process_group()
