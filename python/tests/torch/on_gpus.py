@@ -19,10 +19,11 @@ from unittest import mock
 
 import attached
 import mneme.torch
+import numpy as np
 import pytest
 import torch
 from attached import SMALL_LIMIT, Model, adagrad, batch, train
-from mneme.torch import AttachError, engine
+from mneme.torch import AttachError, tensors
 from test_bundles import until
 from torch import distributed, nn, optim
 from torch.testing import assert_close
@@ -112,6 +113,60 @@ def each_row_crosses_the_bus_once():
     assert (counts.bytes_to_device, counts.bytes_to_host) == (512 + 80, 512), counts
 
 
+def the_gpu_pools_and_sums_where_that_moves_fewer_bytes():
+    def trained(device, ids):
+        options = {"dim": 64, "optimizer": "sgd", "init": "constant:0.5", "durability": "memory"}
+        name = f"gpu-hot-{device}-{len(ids)}"
+        hot, words = client.create_table(name, **options), ids.numpy().astype(str)
+        texts = client.create_table(f"{name}-words", key_type="string", **options)
+        hot.push(range(4), torch.arange(256.0).view(4, 64) % 7, mode="assign")
+        tables, modes = dict.fromkeys("abc", hot), {"a": "sum", "b": "mean", "c": "max"}
+        model = nn.ModuleList(
+            [
+                mneme.torch.EmbeddingBagCollection(tables, mode=modes, padding_idx=1, joined=True),
+                mneme.torch.EmbeddingBag(texts, include_last_offset=True, padding_idx="2"),
+                mneme.torch.Embedding(hot, padding_idx=3),
+            ]
+        ).to(device)
+        optimizer, offsets = mneme.torch.Optimizer(model, 0.1), torch.arange(len(ids)) * 2
+        with counting() as counts:
+            outputs = [
+                model[0]({"a": ids, "b": (ids.flatten(), offsets // 2), "c": ids.flip(0)}),
+                model[1](words.ravel(), offsets),
+                model[2](ids),
+            ]
+            sum(own.sin().sum() for own in outputs).backward()
+            optimizer.step()
+        rows = [hot.pull(range(4)), texts.pull(np.unique(words))]
+        return [own.cpu() for own in outputs] + [*map(torch.from_numpy, rows)], counts
+
+    many = torch.randint(4, (200, 2), generator=torch.Generator().manual_seed(0))
+    for ids, most in (many, 40_000), (torch.tensor([[0, 2], [3, 1]]), 3000):
+        found, counts = trained("cuda", ids)
+        assert_close(found, trained("cpu", ids)[0], atol=1e-3, rtol=1e-4)
+        assert counts.bytes_to_device < most and counts.bytes_to_host < 4000, counts
+        assert counts.waits == 1, counts
+    tables = dict.fromkeys("ab", client.table("gpu-hot-cuda-200"))
+    mneme.torch.Optimizer(bags := mneme.torch.EmbeddingBagCollection(tables, device="cuda"))
+    for output in bags(dict.fromkeys("ab", many)).values():
+        (loss := output.sum()).backward()
+    with pytest.raises(RuntimeError, match="second time"):
+        loss.backward()
+
+
+def large_copies_have_a_stream_of_their_own():
+    def to_device(*arguments):
+        streams.append(torch.cuda.current_stream().cuda_stream)
+        return copy(*arguments)
+
+    plain, streams, copy = nn.Embedding(2048, 64), [], tensors.to_device
+    module = attach(nn.Embedding.from_pretrained(plain.weight.data.clone()), "large-copy").cuda()
+    with mock.patch.object(tensors, "to_device", to_device), counting() as counts:
+        found = [module(torch.arange(count)) for count in (2048, 2)]
+    assert streams[0] != streams[1] == 0 == counts.waits
+    assert torch.equal(found[0].cpu(), plain.weight)
+
+
 def checkpoints_are_copies_and_stay_off_the_gpu():
     def kept(model):
         optimizer = optim.Adam(model.cuda().parameters(), 0.1)
@@ -172,12 +227,12 @@ def each_lookup_copies_on_its_own_stream():
         return copy(*arguments)
 
     mneme.torch.publish_bundle(attach(Towers(), "towers"), "towers", label="live")
-    side, copy = torch.cuda.Stream(), engine.to_device
+    side, copy = torch.cuda.Stream(), tensors.to_device
     with mneme.connect(sys.argv[1], path="tcp", deadline=60) as remote:
         served = mneme.torch.serve(Towers, remote, "towers", device="cuda")
         for ids in torch.arange(9).view(3, 3):
             streams = []
-            with mock.patch.object(engine, "to_device", to_device):
+            with mock.patch.object(tensors, "to_device", to_device):
                 served(ids.cuda(), side)
             assert streams == [0, side.cuda_stream]
         served.close()
@@ -357,6 +412,8 @@ if __name__ == "__main__":
             training_equals_torch()
             a_clipped_step_waits_twice()
             each_row_crosses_the_bus_once()
+            the_gpu_pools_and_sums_where_that_moves_fewer_bytes()
+            large_copies_have_a_stream_of_their_own()
             checkpoints_are_copies_and_stay_off_the_gpu()
             a_server_follows_its_dense_weights_to_the_gpu()
             each_lookup_copies_on_its_own_stream()

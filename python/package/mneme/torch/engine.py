@@ -4,8 +4,8 @@
 |---|---|
 | submit | `prefetches` begins the pull of several tables, whose ids are given or guessed |
 | wait | `prefetches` gives the distinct rows, or finished outputs |
-| combine | one call into Rust pools them. Without a prefetch that call also reads them |
-| gradient | one more call sums the gradients by key |
+| combine | one call into Rust pools them, and without a prefetch also reads them; or `on_device` |
+| gradient | one more call sums the gradients by key, unless the GPU has done that |
 
 Nothing is pushed here. The sums go to a weight's `grad`, or to the optimizer that has the table.
 """
@@ -24,8 +24,9 @@ from mneme import _mneme
 from mneme.torch import prefetches, private, requests
 from mneme.torch.gradients import Arriving, Keys, Part, SparseRows
 from mneme.torch.lookup import Feature, Use
+from mneme.torch.on_device import Distinct
 from mneme.torch.prefetches import Prefetch
-from mneme.torch.tensors import in_memory, shared_array, staging, to_device, to_host
+from mneme.torch.tensors import all_to_device, in_memory, shared_array, staging, to_host
 
 #: Makes the `grad` of a weight from its table's sums, with the device and dtype of a tensor.
 ToGradient = Callable[[Part, torch.Tensor], torch.Tensor]
@@ -72,7 +73,16 @@ def look_up(
         needs_rows = bool(is_trained or inserts or weights)
         lookup = prefetches.Lookup(uses, features, at_nodes, device)
         outputs, rows = request.read(lookup, needs_rows, given)
+    distinct = None
     if outputs is None:
+        if (
+            like.is_cuda
+            and not weights
+            and _may_combine_there(features, like, is_trained, at_nodes)
+        ):
+            distinct = Distinct.of(uses, features, dtype.itemsize)
+        if distinct is not None:
+            features, is_joined = distinct.features, False
         if is_joined:
             dim = sum([uses[own.source].dim for own in features])
             outputs = [staging(features[0].bags, dim, device)]
@@ -88,10 +98,10 @@ def look_up(
     elif is_joined:
         outputs = [torch.cat(outputs, 1)]
 
-    if shape is not None:
+    if shape is not None and distinct is None:
         outputs[0].resize_(shape)
     if dtype is not torch.float32 or not like.is_cpu:
-        outputs = [to_device(own, device, dtype) for own in outputs]
+        outputs = all_to_device(outputs, device, dtype)
     if learned:
         for group in _groups(uses, features, learned):
             node = _Node(batch, uses, features, group, to_gradient)
@@ -100,8 +110,22 @@ def look_up(
             node.record(outputs, like if has_leaf else None, [learned[at] for at in node.starts])
     elif is_trained:
         group = [0] if len(outputs) == 1 else next(iter(_groups(uses, features, ())))
-        _Node(batch, uses, features, group, to_gradient).record(outputs, like, ())
-    return outputs
+        node = _Node(batch, uses, features, group, to_gradient)
+        if distinct is not None:
+            node.is_shared = True
+        node.record(outputs, like, ())
+    return outputs if distinct is None else distinct.combine(uses, outputs, shape)
+
+
+def _may_combine_there(
+    features: list[Feature], like: torch.Tensor, is_trained: bool, at_nodes: bool
+) -> bool:
+    """Whether a GPU may combine the rows. Its sums have other bits than those of the host, so it
+    makes none in a narrow dtype, nor in a server, whose answers must not depend on the batch."""
+    if all(own.mode == "select" for own in features):
+        return not is_trained or like.dtype is torch.float32 or like.requires_grad
+    is_f32 = like.dtype is torch.float32
+    return is_trained and is_f32 and not prefetches.pools_at_nodes(features, at_nodes)
 
 
 def _weights(features: list[Feature]) -> tuple[list[Any], dict[int, torch.Tensor]]:
@@ -157,6 +181,8 @@ class _Node:
     starts: dict[int, Keys] = {}  # noqa: RUF012
     #: The outputs that have had a pass without `retain_graph`. Each output may have one.
     spent: Sequence[int] = ()
+    #: Whether several of torch's operators read an output, each of which may have a pass.
+    is_shared = False
     #: The sums of each table, until the pass reaches the empty leaf.
     parts: Sequence[Part | None] = ()
 
@@ -195,7 +221,7 @@ class _Node:
                         "retain_graph=True"
                     )
                 given[at] = like = own
-        if not private.keeps_graph():
+        if not (self.is_shared or private.keeps_graph()):
             self.spent = [*self.spent, *[at for at in self.group if given[at] is not None]]
         if like is None:
             return (None,) * (1 + len(self.starts))

@@ -15,6 +15,9 @@ from mneme.torch import private
 #: The dtypes of `ml_dtypes`, which `torch.from_numpy` refuses. torch has them by the same names.
 _NARROW_FLOATS = ("bfloat16", "float8_e4m3fn", "float8_e5m2")
 
+#: Smaller copies stay on the current stream, which saves the events that join two streams.
+COPY_STREAM_BYTES_MIN = 256 << 10
+
 HOST = torch.device("cpu")
 _NO_FLOATS = torch.empty(0, dtype=torch.float32, device=HOST)
 
@@ -85,6 +88,25 @@ def to_device(staged: torch.Tensor, device: torch.device, dtype: torch.dtype) ->
     if dtype != staged.dtype or not staged.is_pinned():
         staged = torch.empty(staged.shape, dtype=dtype, device="cpu", pin_memory=True).copy_(staged)
     return staged.to(device, non_blocking=True)
+
+
+def all_to_device(staged: list[torch.Tensor], device: torch.device, dtype: torch.dtype) -> Any:
+    """`to_device` of each. Large copies have a stream of their own, so that they overlap the work
+    that is queued on the current one. All later work on that stream waits for them."""
+    if device.type != "cuda" or sum(own.nbytes for own in staged) < COPY_STREAM_BYTES_MIN:
+        return [to_device(own, device, dtype) for own in staged]
+    current, side = torch.cuda.current_stream(device), _copy_stream(device)
+    with torch.cuda.stream(side):
+        copies = [to_device(own, device, dtype) for own in staged]
+    current.wait_stream(side)
+    for own in copies:
+        own.record_stream(current)
+    return copies
+
+
+@functools.cache
+def _copy_stream(device: torch.device) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device)
 
 
 def refuse_captured_step() -> None:

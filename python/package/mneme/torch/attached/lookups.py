@@ -21,7 +21,7 @@ from mneme.torch.attached.stores import Rows
 from mneme.torch.gradients import Arriving, Part, SparseRows
 from mneme.torch.lookup import Feature, Use, bags_of, integers, is_readable
 from mneme.torch.pooling import Pulled, checked_mode, pool
-from mneme.torch.tensors import to_device, to_host
+from mneme.torch.tensors import to_host
 
 
 def is_table(tensor: Any) -> bool:
@@ -193,12 +193,6 @@ def _embedding(
         rows, index, _ = _by_operator(weight, input, padding_idx, False)
         return functional.embedding(index, rows)
     ids = integers(input).ravel()
-    if weight.is_cuda and weight.requires_grad:  # each row crosses the bus once
-        ids, among = np.unique(ids, return_inverse=True)
-        among = to_device(torch.from_numpy(among).view(input.shape), weight.device, torch.int64)
-        feature = Feature("the input", 0, "select", ids, len(ids))
-        rows = _look_up(weight, feature, padding_idx, torch.from_numpy(ids))
-        return functional.embedding(among, rows, scale_grad_by_freq=scale_grad_by_freq)
     feature = Feature("the input", 0, "select", ids, len(ids))
     return _look_up(weight, feature, padding_idx, input, scale_grad_by_freq)
 
