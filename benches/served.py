@@ -3,7 +3,7 @@
 
 The ranker has twelve hashed features of 16 f32, on two nodes: six with one id for each candidate,
 and six bags of four. The chain has three lookups, each with ids from the result of the one before,
-so none can wait for another. Each variant runs in a process of its own, and all take turns.
+so they cannot share a pull. Each variant runs in a process of its own, and all take turns.
 """
 
 from __future__ import annotations

@@ -274,7 +274,7 @@ class Client(Bundles, Caches):
         try:
             return many.collect(tables, _mneme.push_many(self._link, pushes, deadline))
         finally:
-            if writes.counts:
+            if writes.counts and pushes and not _is_step(pushes):
                 writes.note([own[0] for own in pushes])
 
     def push_many_async(
@@ -305,7 +305,7 @@ class Client(Bundles, Caches):
         calls: list[Call[_mneme.Pushed]] = [Call(job) for job in jobs]
         for (table, *_), call in zip(pushes, calls):
             self._pushes.add(deferred.name(table), call)
-            if writes.counts and not getattr(table, "_is_of_step", False):
+            if writes.counts and not _is_step(pushes):
                 call._changes = deferred.name(table)
                 writes.note([table])
         return calls
@@ -851,6 +851,11 @@ class Client(Bundles, Caches):
 
     def _abandon(self) -> None:
         """Ends at exit without closing the connections, since the peers do not answer."""
+
+
+def _is_step(pushes: Sequence[tuple[Any, ...]]) -> bool:
+    """Whether these are of a step of `mneme.torch`, which tells `writes` their keys itself."""
+    return getattr(pushes[0][0], "_is_of_step", False)
 
 
 def _again(config: str) -> Client:

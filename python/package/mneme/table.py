@@ -144,6 +144,10 @@ class Table(_mneme.Table):
         self._client.table(super()._checked_name())  # refreshes the map that all handles share
         return self._fenced_at(self._last_reset())
 
+    @functools.cached_property
+    def _short_name(self) -> str:
+        return writes.short_name(self)
+
     def _fenced_at(self, reset: int) -> Table:
         return Table(self._client, self.name, True, self.max_staleness or 0, self, reset)
 

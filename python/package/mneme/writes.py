@@ -27,12 +27,8 @@ def short_name(table: Any) -> str:
 
 
 def note(tables: Iterable[Any] | None = None) -> None:
-    """Counts a change of these tables, or of all. A step of `mneme.torch` reports its own keys."""
-    if tables is None:
-        names = list(counts)
-    else:
-        names = [short_name(own) for own in tables if not getattr(own, "_is_of_step", False)]
-        names = [name for name in names if name in counts]
+    """Counts a change of these tables, or of all."""
+    names = list(counts) if tables is None else [*counts.keys() & map(short_name, tables)]
     for name in names:
         counts[name] += 1
     for listener in listeners if names else ():
@@ -43,10 +39,11 @@ def note_keys(changed: Iterable[tuple[str, Any]], but: object = None) -> None:
     """Counts a change of only some keys of each table, which is given by its `short_name`."""
     by_name: dict[str, list[Any]] = {}
     for name, keys in changed:
-        if name in counts:
-            by_name.setdefault(name, []).append(keys)
-    for name in by_name:
-        counts[name] += 1
+        if name in by_name:
+            by_name[name].append(keys)
+        elif name in counts:
+            by_name[name] = [keys]
+            counts[name] += 1
     for watcher in [own() for own in watchers.valuerefs()]:
         if watcher is not None and watcher is not but:
             watcher.on_changed(by_name)

@@ -69,10 +69,10 @@ def look_up(
     outputs = rows = None
     if prefetched or prefetches.current:
         rows = prefetches.take([*prefetched, *prefetches.current], uses, features, at_nodes)
-    if rows is None and not is_in_place and (request := requests.current()) is not None:
+    request = None if is_in_place or rows is not None else requests.current()
+    if request is not None and not private.is_transformed():
         needs_rows = bool(is_trained or inserts or weights)
-        lookup = prefetches.Lookup(uses, features, at_nodes, device)
-        outputs, rows = request.read(lookup, needs_rows, given)
+        outputs, rows = request.read(uses, features, at_nodes, device, needs_rows, given)
     distinct = None
     if outputs is None:
         if (
@@ -90,9 +90,9 @@ def look_up(
             outputs = [staging(own.bags, uses[own.source].dim, device) for own in features]
         batch = _mneme.look_up(uses, features, weights, outputs, rows, at_nodes)
         if rows is None:
-            if prefetches.was_in_place(batch) is not is_in_place:
+            if batch.is_in_place is not is_in_place:
                 for use in uses:
-                    use.source.is_in_place = not is_in_place
+                    use.source.is_in_place = prefetches.was_in_place(batch)
             if inserts:
                 prefetches.note_created(uses, features)
     elif is_joined:
@@ -179,8 +179,8 @@ class _Node:
     count = 1
     #: Where the bags begin, for each output with learned weights.
     starts: dict[int, Keys] = {}  # noqa: RUF012
-    #: The outputs that have had a pass without `retain_graph`. Each output may have one.
-    spent: Sequence[int] = ()
+    #: A bit for each output that has had its one pass without `retain_graph`.
+    spent = 0
     #: Whether several of torch's operators read an output, each of which may have a pass.
     is_shared = False
     #: The sums of each table, until the pass reaches the empty leaf.
@@ -212,17 +212,16 @@ class _Node:
     def backward(self, gradients: Sequence[Any]) -> tuple[Any, ...]:
         """The gradients of the leaf and of the learned weights, from those of the outputs."""
         given: list[Any] = [None] * self.count
-        like = None
+        like, spends = None, not (self.is_shared or private.keeps_graph())
         for at, own in zip(self.group, gradients):
             if own is not None:
-                if at in self.spent:
+                if self.spent >> at & 1:
                     raise RuntimeError(
                         "Trying to backward through a lookup a second time: give the first pass "
                         "retain_graph=True"
                     )
+                self.spent |= spends << at
                 given[at] = like = own
-        if not (self.is_shared or private.keeps_graph()):
-            self.spent = [*self.spent, *[at for at in self.group if given[at] is not None]]
         if like is None:
             return (None,) * (1 + len(self.starts))
         if self.starts and any(map(private.is_batched, gradients)):

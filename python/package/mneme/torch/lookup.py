@@ -24,6 +24,7 @@ PASSES_PER_STEP_MAX = 300
 Ids = Any
 
 _INTEGERS = (torch.int64, torch.int32)
+_INT64 = np.dtype(np.int64)
 
 #: The sources of this process. A graph holds a source's handle in place of its client.
 by_handle: weakref.WeakValueDictionary[str, Source] = weakref.WeakValueDictionary()
@@ -67,7 +68,7 @@ def integers(given: Any) -> Keys:
     if not given.is_cpu:
         given = to_host(given)
     if given.ndim and given.dtype in _INTEGERS:
-        return arrays.keys(given).view(np.int64)
+        return arrays.keys(given).view(_INT64)
     return np.array(given.tolist(), np.int64)
 
 
@@ -149,7 +150,7 @@ class Source:
     def _register(self) -> None:
         # `torch.compile` cannot read the name from the table, which is a native object.
         self.name: str = self.table.name
-        self.short_name = writes.short_name(self.name)
+        self.short_name = self.table._short_name
         writes.counts.setdefault(self.short_name, 0)
         self.handle = str(next(_handles))
         by_handle[self.handle] = self

@@ -259,13 +259,14 @@ class Prefetch:
     def _pull(self, tables: list[Rows], lookups: Sequence[Lookup]) -> list[Any]:
         uses: list[Use] = []
         features: list[Feature] = []
-        outputs = []
-        for lookup in lookups:
-            first = len(uses)
-            uses += lookup.uses
-            for name, at, mode, ids, bags, offsets, _ in lookup.features:
-                features.append(Feature(name, first + at, mode, ids, bags, offsets))
-                outputs.append(staging(bags, lookup.uses[at].dim, lookup.device))
+        outputs, by_lookup, at_nodes = [], [], False
+        for own_uses, own_features, are_at_nodes, device in lookups:
+            for name, at, mode, ids, bags, offsets, _ in own_features:
+                features.append(Feature(name, len(uses) + at, mode, ids, bags, offsets))
+                outputs.append(staging(bags, own_uses[at].dim, device))
+            uses += own_uses
+            by_lookup.append(outputs[-len(own_features) :])
+            at_nodes |= are_at_nodes
         renewed, created = [], []
         for rows in tables:
             inserts = bool(rows.creates and rows.creates())
@@ -277,7 +278,6 @@ class Prefetch:
                 created += [(rows.name, keys)] * inserts
         if not uses:
             return []
-        at_nodes = any(own.at_nodes for own in lookups)
         if was_in_place(_mneme.look_up(uses, features, [], outputs, None, at_nodes)):
             for use in uses:
                 use.source.is_in_place = True
@@ -289,8 +289,7 @@ class Prefetch:
         if created:
             writes.note_keys(created, but=self)
             self.on_changed({name: [] for name, _ in created})
-        made = iter(outputs)
-        return [[next(made) for _ in own.features] for own in lookups]
+        return by_lookup
 
     def _fail(self, error: MnemeError, needed: list[Use]) -> None:
         errors = {writes.short_name(own.table): own for own in (error, *error.others)}

@@ -131,7 +131,7 @@ class Pusher:
     def _check(self, pushes: list[Push], errors: list[MnemeError]) -> None:
         """Raises the first error. A push that has changed nothing is queued again."""
         if pushes:
-            changed = [(own.table.name.rpartition("/")[2], own.keys) for own in pushes]
+            changed = [(own.table._short_name, own.keys) for own in pushes]
             writes.note_keys(changed)
             self.pushed += changed if self.tells_ranks else ()
         self._resumable = [error for error in errors if error._push is not None]

@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from mneme import _mneme, green, writes
+from mneme import _mneme, arrays, green, writes
 from mneme.errors import MnemeError
 from mneme.torch import private
 from mneme.torch.gradients import Keys
@@ -130,7 +130,7 @@ class _Step:
             uses.append(Use(source, source.table, source.dim, padding, row, False, False))
         for (of_ids, of_offsets), (at, mode, has_offsets, number) in zip(self.origins, forms):
             shaped = of_ids.ids(arguments)
-            if shaped is None or (shaped.dtype == object) is not uses[at].source.has_strings:
+            if shaped is None or shaped.dtype.hasobject is not uses[at].source.has_strings:
                 return None
             ids, offsets = shaped.flatten(), None
             if not has_offsets:
@@ -147,14 +147,18 @@ class _Step:
         return None if at_nodes else (Lookup(uses, each, False, device), True)
 
 
-def _signature(lookup: Lookup) -> list[Any]:
+def _signature(
+    uses: list[Use], features: list[Feature], at_nodes: bool, device: torch.device
+) -> list[Any]:
     """Equal for lookups that have equal outputs, as long as this process changes no table."""
-    found: list[Any] = [lookup.at_nodes, lookup.device, torch.is_inference_mode_enabled()]
-    for source, table, _, padding, row, _, _ in lookup.uses:
+    found: list[Any] = [at_nodes, device, torch.is_inference_mode_enabled()]
+    for source, table, _, padding, row, _, _ in uses:
         found += table, padding, row is None, writes.counts[source.short_name]
-    for _, at, mode, ids, bags, offsets, _ in lookup.features:
-        found += at, mode, bags, ids.tolist() if ids.dtype == object else ids.tobytes()
-        found.append(offsets is not None and offsets.tobytes())
+    for _, at, mode, ids, bags, offsets, _ in features:
+        if type(ids) is not np.ndarray:
+            ids = arrays.keys(ids)
+        ids = ids.tolist() if ids.dtype.hasobject else ids.tobytes()
+        found += at, mode, bags, ids, offsets is not None and offsets.tobytes()
     return found
 
 
@@ -179,27 +183,32 @@ class Request:
         self._outputs: dict[Any, tuple[list[Any], list[torch.Tensor]]] = {}
         self._prefetch: Prefetch | None = None
 
-    def read(self, lookup: Lookup, needs_rows: bool, given: Any) -> tuple[Any, Any]:
+    def read(
+        self,
+        uses: list[Use],
+        features: list[Feature],
+        at_nodes: bool,
+        device: torch.device,
+        needs_rows: bool,
+        given: Any,
+    ) -> tuple[Any, Any]:
         """The finished outputs of a lookup, or its distinct rows, or neither if it must pull."""
-        uses, features, at_nodes, device = lookup
-        if private.is_transformed():
-            return None, None
-        if type(features[0].ids) is not np.ndarray or len(features) > 1:
-            given = features[0].ids if given is None else given
-            features = [Feature(*own[:3], _flat(own.ids), *own[4:]) for own in features]
-        lookup = Lookup(uses, features, pools_at_nodes(features, at_nodes), device)
-        tables = (len(features), *[self._model.places.get(own.source) for own in uses])
+        at_nodes, places = at_nodes and pools_at_nodes(features, True), self._model.places
+        tables = (len(features), *[places.get(own.source) for own in uses])
         name = tables, self._counts.get(tables, 0)
         self._counts[tables] = name[1] + 1
         self._done.add(name)
         if (step := self._plan.get(name)) is not None:
             step.unused = 0
-
+        earlier = Earlier(features, features[0].ids if given is None else given)
         signature, outputs = self._outputs.pop(name, (None, None))
-        if outputs is not None and not needs_rows and signature == _signature(lookup):
+        if outputs and not needs_rows and signature == _signature(uses, features, at_nodes, device):
             self._note_hit(step)
-            self.arguments.add(name, Earlier(features, given))
+            self.arguments.add(name, earlier)
             return outputs, None
+
+        features = [Feature(*own[:3], _flat(own.ids), *own[4:]) for own in features]
+        lookup = Lookup(uses, features, at_nodes, device)
         is_first = self._prefetch is None
         if (prefetch := self._prefetch) is None:
             prefetch = self._prefetch = Prefetch()
@@ -217,7 +226,7 @@ class Request:
             if step is not None:
                 step.learn(self._model, self.arguments, lookup, needs_rows)
                 step.irregular += outputs is not None and not step.origins[0][0].misses
-        self.arguments.add(name, Earlier(features, given))
+        self.arguments.add(name, earlier)
         if found and not is_first:
             return None, prefetch.take(uses, found)
         return self._pull(prefetch, lookup, needs_rows, bool(found))
@@ -243,13 +252,13 @@ class Request:
         at_nodes = any(own.at_nodes for own, _ in wanted.values())
         lookups = {}
         for name, (own, as_rows) in wanted.items():
-            if as_rows or (not own.at_nodes and pools_at_nodes(own.features, at_nodes)):
+            if as_rows or (at_nodes and not own.at_nodes and pools_at_nodes(own.features, True)):
                 prefetch.add(own.uses, own.features)
             else:
                 lookups[name] = own
         for use in (use for own in lookups.values() for use in own.uses) if unfinished else ():
             use.source.wait_for_step()
-        signatures = [None if name is None else _signature(own) for name, own in lookups.items()]
+        signatures = [None if name is None else _signature(*own) for name, own in lookups.items()]
         outputs = prefetch.wait(uses, list(lookups.values()))
         if outputs is None:
             self._done -= wanted.keys()
@@ -267,8 +276,8 @@ class Request:
                 continue
             if (guess := step.guess(self._model, self.arguments)) is not None:
                 self._done.add(name)
-                sources = [own.source for own in guess[0].uses]
-                if not all(own.is_in_place or own.short_name in prefetch.failed for own in sources):
+                source = guess[0].uses[0].source
+                if not (source.is_in_place or source.short_name in prefetch.failed):
                     step.unused += 1
                     guessed[name] = guess
         return guessed
