@@ -24,6 +24,7 @@ from torch import distributed, nn
 
 ROWS = 1000
 RANK_TABLES = 26 if "MNEME_SOAK" in os.environ else 2
+RANK_STEPS = 200 if "MNEME_SOAK" in os.environ else 40
 
 _numbers = itertools.count()
 
@@ -252,16 +253,16 @@ def as_rank(client, rank):
                 if rank == 0:
                     job.tables[0].push(range(ROWS), np.ones((ROWS, 4)), mode="add")
                 distributed.barrier()
-            if name == "killed" and step == 100:
+            if name == "killed" and step == RANK_STEPS // 2:
                 print("kill", flush=True)
-            if name == "killed" and step == 150:
+            if name == "killed" and step == RANK_STEPS * 3 // 4:
                 sys.stdin.read()
 
         job = Job(client, way, count, f"{name}-{way}-{steps}", durability="disk", **options)
         batches = job.batches(steps, seed=rank)
         return job.train(batches if name == "plain" else job.ahead(batches), after_step)
 
-    assert_equal(*(run(name, "attach", RANK_TABLES, 200) for name in ("killed", "plain")))
+    assert_equal(*(run(name, "attach", RANK_TABLES, RANK_STEPS) for name in ("killed", "plain")))
     assert_equal(*(run(name, "modules", 3, 10, overlap=True) for name in ("ahead", "plain")))
 
 
