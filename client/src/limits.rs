@@ -525,7 +525,11 @@ pub(crate) const HOPELESS_WEIGHT: u64 = 16;
 /// them in a period, so those that are late before it begins would be too large a share.
 pub(crate) const WEIGHT_BYTES: u64 = 64 << 10;
 
-/// Pulls are refused only at a node that owes more answers than this, so not after one late frame.
+/// For the same reason, shedding lasts one [`SHED_PERIOD`] for this much of such a call's weight.
+pub(crate) const WEIGHT_PER_PERIOD: u64 = 4;
+
+/// Pulls are refused only at a node that owes more answers than this, so not after one late frame
+/// that small calls have shared.
 pub(crate) const OVERLOAD_OWED: u64 = 256;
 
 /// A call that is alone at its node takes as long as this many more calls in flight would add.
@@ -545,8 +549,8 @@ pub(crate) const MARGIN_MAX: u64 = 16;
 /// so a larger one could leave the node idle.
 pub(crate) const MARGIN_WHOLE_MAX: u64 = 2;
 
-/// With so many calls and bytes in flight a node is not idle, so every call gets the full margin, and
-/// shedding goes on. More calls would only wait, and be late together after a pause.
+/// With so many calls in flight, and so many bytes of their rows, a node is not idle. Every call
+/// then gets the full margin, since more would only wait, and be late together after a pause.
 pub(crate) const BUSY_WITH: (u64, u64) = (4, 2 << 20);
 
 /// A thread yields its core after this many refused calls in a row. It may be repeating them in a

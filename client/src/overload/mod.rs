@@ -4,7 +4,7 @@
 //! After a late call, a node is *watched*: its calls are counted and timed. If many are late
 //! although it answers, the client *sheds* calls to it for a period. A call then needs the time
 //! that is expected with the calls in flight, times a margin that follows the share of late calls.
-//! Refusals never prolong a period, so that the gate cannot keep an idle node idle.
+//! Refusals never prolong a period, so each overload has to show itself again.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -17,7 +17,7 @@ use crate::lateness::{SIZES, size_class};
 use crate::limits::{
     ANSWERS_PER_MISS, BUSY_WITH, HOPELESS_WEIGHT, LONE_CALL_STEPS, MARGIN_ANSWERS, MARGIN_MAX,
     MARGIN_WHOLE_MAX, OVERLOAD_OWED, OVERLOAD_PROBED_AFTER, OVERLOAD_WATCHED, PULL_REVIEWED_EVERY,
-    SHED_PERIOD, STEP_FADES_IN, WEIGHT_BYTES,
+    SHED_PERIOD, STEP_FADES_IN, WEIGHT_BYTES, WEIGHT_PER_PERIOD,
 };
 use crate::router::NodeRoute;
 
@@ -35,12 +35,6 @@ pub(crate) struct Demand {
     within: Duration,
     /// See [`Timeouts::is_shortened`].
     is_shortened: bool,
-}
-
-/// Whether so many calls of this size keep a node busy.
-#[inline]
-const fn is_busy_with(calls: u64, bytes: u64) -> bool {
-    calls >= BUSY_WITH.0 && calls.saturating_mul(bytes) >= BUSY_WITH.1
 }
 
 /// The timeouts that a client's calls have had: a bit for each half of a power of two.
@@ -74,6 +68,8 @@ impl Timeouts {
 pub(crate) struct Entry {
     /// The calls in flight before it.
     pub(crate) ahead: u64,
+    /// Its size, which counts as in flight.
+    bytes: u64,
     /// Its timeout divided by its expected time, in the units of a margin.
     spare: u64,
     /// Whether it was sent only because the node was idle.
@@ -94,8 +90,12 @@ impl Ended {
     fn weight(self) -> u64 {
         match self.entry {
             Some(entry) if entry.spare < ONE => HOPELESS_WEIGHT,
-            _ => (self.bytes / WEIGHT_BYTES).clamp(1, HOPELESS_WEIGHT),
+            _ => self.size_weight(),
         }
+    }
+
+    fn size_weight(self) -> u64 {
+        (self.bytes / WEIGHT_BYTES).clamp(1, HOPELESS_WEIGHT)
     }
 }
 
@@ -113,7 +113,9 @@ pub(crate) struct Load {
     /// A debt, in timely answers, that late calls raise.
     owed: AtomicU64,
     margin: AtomicU64,
+    /// The calls in flight, and the sum of their sizes.
     in_flight: AtomicU64,
+    bytes_in_flight: AtomicU64,
     /// For each size of call, the mean *step*: the time that each call in flight adds to it.
     steps_ns: [AtomicU64; SIZES],
 }
@@ -123,14 +125,17 @@ impl Load {
     pub(crate) fn enter(&self, demand: Demand) -> Entry {
         let ahead = self.in_flight.fetch_add(1, Relaxed);
         let [usual, needed] = self.needs_ns(demand, ahead);
+        self.bytes_in_flight.fetch_add(demand.bytes, Relaxed);
         Entry {
             ahead,
+            bytes: demand.bytes,
             spare: ns(demand.within).saturating_mul(ONE) / usual.max(1),
             is_probe: ahead == 0 && needed > ns(demand.within),
         }
     }
 
-    pub(crate) fn leave(&self) {
+    pub(crate) fn leave(&self, entry: Entry) {
+        self.bytes_in_flight.fetch_sub(entry.bytes, Relaxed);
         self.in_flight.fetch_sub(1, Relaxed);
     }
 
@@ -143,7 +148,7 @@ impl Load {
     #[inline]
     fn needs_ns(&self, demand: Demand, ahead: u64) -> [u64; 2] {
         let step = self.steps_ns[size_class(demand.bytes)].load(Relaxed);
-        let has_full_margin = demand.is_shortened || is_busy_with(ahead, demand.bytes);
+        let has_full_margin = demand.is_shortened || self.is_busy();
         let most = [MARGIN_WHOLE_MAX, MARGIN_MAX][usize::from(has_full_margin)];
         let (usual, margin) = (step * (ahead + LONE_CALL_STEPS), self.margin.load(Relaxed));
         [usual, usual.saturating_mul(margin.min(most * ONE)) / ONE]
@@ -162,8 +167,9 @@ impl Load {
     }
 
     #[inline]
-    pub(crate) fn is_busy(&self, demand: Demand) -> bool {
-        is_busy_with(self.in_flight.load(Relaxed), demand.bytes)
+    pub(crate) fn is_busy(&self) -> bool {
+        self.bytes_in_flight.load(Relaxed) >= BUSY_WITH.1
+            && self.in_flight.load(Relaxed) >= BUSY_WITH.0
     }
 
     /// Records an answer that ends no call.
@@ -172,7 +178,7 @@ impl Load {
     }
 
     /// Records a call that was answered in time.
-    fn answered(&self, now_ns: u64, call: Ended) {
+    pub(crate) fn answered(&self, now_ns: u64, call: Ended) {
         if now_ns >= self.watched_until_ns.load(Relaxed) {
             return;
         }
@@ -186,8 +192,8 @@ impl Load {
             let owed = self.owed.load(Relaxed).saturating_sub(call.weight());
             self.owed.store(owed, Relaxed);
         } else if entry.is_probe {
-            // It has met its deadline, so the node was left idle without need. But if the period has
-            // followed one that a probe ended, the node has no room for all calls either.
+            // It has met its deadline, so the node was left idle without need. But if the last
+            // period has ended in this way too, the node has no room for all calls either.
             if now_ns > self.reopened_ns.load(Relaxed) + ns(SHED_PERIOD) {
                 self.reopened_ns.store(now_ns, Relaxed);
                 self.sheds_until_ns.store(now_ns, Relaxed);
@@ -197,9 +203,6 @@ impl Load {
         } else {
             let lower = margin - margin / MARGIN_ANSWERS;
             self.margin.store(ONE.max(lower), Relaxed);
-            if is_busy_with(entry.ahead, call.bytes) {
-                self.shed_from(now_ns);
-            }
             // A size whose calls are all refused is never timed, so it must recover by itself.
             for other in self.steps_ns.iter().filter(|own| !std::ptr::eq(*own, step)) {
                 let before = other.load(Relaxed);
@@ -241,17 +244,14 @@ impl Load {
         let debt = ANSWERS_PER_MISS * call.weight();
         let begins = now_ns >= ended_ns && self.owed.fetch_add(debt, Relaxed) > OVERLOAD_OWED;
         if begins {
-            self.shed_from(now_ns);
+            let periods = call.size_weight().div_ceil(WEIGHT_PER_PERIOD);
+            let until_ns = now_ns + ns(SHED_PERIOD) * periods;
+            self.sheds_until_ns.store(until_ns, Relaxed);
+            // An overload that returns at once keeps its margin.
+            (self.watched_until_ns).fetch_max(until_ns + ns(OVERLOAD_WATCHED), Relaxed);
             self.owed.store(0, Relaxed);
         }
         begins
-    }
-
-    fn shed_from(&self, now_ns: u64) {
-        let until_ns = now_ns + ns(SHED_PERIOD);
-        self.sheds_until_ns.store(until_ns, Relaxed);
-        // An overload that returns at once keeps its margin.
-        (self.watched_until_ns).fetch_max(until_ns + ns(OVERLOAD_WATCHED), Relaxed);
     }
 }
 
@@ -288,27 +288,14 @@ impl Overloads {
                 let others = before.iter().filter(|(_, own)| is_other(own)).cloned();
                 Vec::from_iter(others.chain([(Arc::clone(node), Arc::clone(load))]))
             });
+            (self.sheds_until_ns).fetch_max(load.sheds_until_ns.load(Relaxed), Relaxed);
         }
-        self.follow(now_ns, load);
+        (self.watched_until_ns).fetch_max(load.watched_until_ns.load(Relaxed), Relaxed);
     }
 
-    /// [`Load::answered`] for one of the client's nodes.
-    pub(crate) fn answered(&self, load: &Load, now_ns: u64, call: Ended) {
-        load.answered(now_ns, call);
-        self.follow(now_ns, load);
-    }
-
-    /// Makes the client's periods last as long as those of a node.
-    fn follow(&self, now_ns: u64, load: &Load) {
-        for (all, own) in [
-            (&self.sheds_until_ns, &load.sheds_until_ns),
-            (&self.watched_until_ns, &load.watched_until_ns),
-        ] {
-            let until_ns = own.load(Relaxed);
-            if until_ns > now_ns.max(all.load(Relaxed)) {
-                all.fetch_max(until_ns, Relaxed);
-            }
-        }
+    /// Whether any node is watched.
+    pub(crate) fn is_watching(&self, now_ns: u64) -> bool {
+        now_ns < self.watched_until_ns.load(Relaxed)
     }
 
     /// Records the timeout of a call that is sent. Returns whether any node is watched.

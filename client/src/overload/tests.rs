@@ -84,7 +84,7 @@ impl Scene<'_> {
                     entry: Some(entry),
                     took: Duration::from_nanos(end_ns - begun_ns),
                 };
-                load.leave();
+                load.leave(entry);
                 let outcome = &mut outcomes[own as usize % self.kinds.len()];
                 if call.took < within {
                     outcome.timely += 1;
@@ -266,7 +266,7 @@ fn calls(node: &Load, count: usize, took_ms: u64) -> Vec<Ended> {
         took: Duration::from_millis(took_ms),
     };
     let all = Vec::from_iter((0..count).map(call));
-    all.iter().for_each(|_| node.leave());
+    (all.iter().flat_map(|own| own.entry)).for_each(|own| node.leave(own));
     all
 }
 
@@ -314,16 +314,31 @@ fn an_overload_that_returns_after_a_probe_is_not_ended_by_the_next() {
 }
 
 #[test]
-fn only_a_busy_node_sheds_beyond_its_period() {
-    for (bytes, sheds) in [(1000, false), (1 << 20, true)] {
-        let node = slow_node(true);
-        let entry = (0..5)
-            .map(|_| node.enter(Demand { bytes, ..HURRIED }))
-            .last();
-        let took = Duration::from_millis(1);
-        node.answered(START + 3000 * MS, Ended { bytes, entry, took });
-        assert_eq!(node.sheds(START + 5000 * MS), sheds);
+fn shedding_ends_later_for_large_calls_but_also_at_a_busy_node() {
+    for (bytes, period_ms) in [(1000, 4000), (1 << 20, 16_000)] {
+        let (node, took) = (Load::default(), Duration::from_millis(1));
+        let call = || Ended {
+            bytes,
+            entry: Some(node.enter(Demand { bytes, ..HURRIED })),
+            took,
+        };
+        while !node.missed(START, call(), true) {}
+        let end_ns = START + period_ms * MS;
+        node.answered(end_ns - MS, call());
+        assert!(node.sheds(end_ns - MS) && !node.sheds(end_ns));
     }
+}
+
+#[test]
+fn one_large_call_among_small_ones_makes_no_node_busy() {
+    let (node, bytes) = (Load::default(), 1 << 20);
+    (0..4).for_each(|_| _ = node.enter(HURRIED));
+    node.enter(Demand { bytes, ..HURRIED });
+    assert!(!node.is_busy());
+    let second = node.enter(Demand { bytes, ..HURRIED });
+    assert!(node.is_busy());
+    node.leave(second);
+    assert!(!node.is_busy());
 }
 
 #[test]

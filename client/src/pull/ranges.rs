@@ -7,16 +7,18 @@ use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashSet;
 
 use super::{Outcome, PullArgs, check_missing};
+use crate::clock::now_ns;
 use crate::error::{ClientError, Unavailable};
 use crate::limits::REPEATS_SAMPLED_KEYS;
 use crate::options::{Out, PathChoice};
 
 impl PullArgs<'_> {
     /// Whether a thread that ends with the call may make the pull. RDMA READs need no core, and
-    /// their queue pairs belong to a thread.
+    /// their queue pairs belong to a thread. While calls are late, the gate has to time whole ones.
     pub(crate) fn may_spread(&self) -> bool {
         let may_be_rdma = matches!(self.options.path, PathChoice::Auto | PathChoice::Rdma);
-        !(may_be_rdma && self.puller.map.router().offers_rdma)
+        !(may_be_rdma && self.puller.map.router().offers_rdma
+            || self.puller.cluster.overloads.is_watching(now_ns()))
     }
 
     /// The pulls of so many ranges, each with its first position. `None` if it should stay whole.

@@ -53,7 +53,9 @@ impl Table {
 #[inline(never)]
 pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), Refused> {
     // The thread's refusals in a row, and the timeout of the last.
-    thread_local!(static REFUSALS: Cell<(u32, Duration)> = const { Cell::new((0, Duration::ZERO)) });
+    thread_local! {
+        static REFUSALS: Cell<(u32, Duration)> = const { Cell::new((0, Duration::ZERO)) };
+    }
     let (refusals, last_within) = REFUSALS.take();
     let Some((first, ..)) = pulls.clone().next() else {
         return Ok(());
@@ -79,10 +81,11 @@ pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), R
     }
     let demand = cluster.overloads.demand(bytes, within);
     let shedding = cluster.overloads.shedding.load();
-    let is_full = |node: &NodeRoute| {
+    let load_of = |node: &NodeRoute| {
         let own = shedding.iter().find(|(own, _)| own.is_process_of(node));
-        own.is_some_and(|(_, load)| load.is_full(now_ns, demand))
+        own.map(|(_, load)| load)
     };
+    let is_full = |node: &NodeRoute| load_of(node).is_some_and(|own| own.is_full(now_ns, demand));
     if !shedding.iter().any(|(node, _)| is_full(node)) {
         return Ok(());
     }
@@ -107,7 +110,7 @@ pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), R
     };
     // A busy node needs no call yet, and a thread that went on would sleep until the next request.
     // A wake-up for each costs more than letting the calls in flight run first.
-    if refusals == REFUSALS_PER_YIELD || shedding.iter().any(|(_, load)| load.is_busy(demand)) {
+    if refusals == REFUSALS_PER_YIELD || load_of(&node).is_some_and(|own| own.is_busy()) {
         std::thread::yield_now();
     } else {
         REFUSALS.set((refusals, within));

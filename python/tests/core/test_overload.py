@@ -57,7 +57,7 @@ def test_a_refused_pull_of_one_table_names_it(tables):
     assert pickle.loads(pickle.dumps(error)).table == tables[0].name and not error.others
 
 
-@pytest.mark.parametrize(("keys", "dim"), [(3000, 1), (600, 256)])
+@pytest.mark.parametrize(("keys", "dim"), [(3000, 1), (600, 256), (9000, 256)])
 def test_large_pulls_are_refused_too(client, name, keys, dim):
     table = client.create_table(name, dim=dim, shards=1)
     refusal(lambda deadline: table.pull(np.arange(keys), deadline=deadline), rounds=100)

@@ -6,10 +6,18 @@ use std::time::{Duration, Instant};
 use mneme_proto::frame::Missing;
 
 use super::Call;
-use super::requests::{Item, Items, Request};
+use super::requests::{Item, Items, Node, Request};
 use crate::clock::now_ns;
 use crate::limits::OVERLOAD_PROBED_AFTER;
 use crate::overload::Ended;
+
+impl Node {
+    fn leave(&mut self) {
+        if let Some(entry) = self.entry.take() {
+            self.target.to.load.leave(entry);
+        }
+    }
+}
 
 impl Call<'_, '_> {
     /// Counts the call as in flight at a request's node. Returns whether it is alone there.
@@ -20,18 +28,16 @@ impl Call<'_, '_> {
     pub(super) fn enter(&mut self, request: &Request) -> bool {
         let overloads = &self.tables[0].args.puller.cluster.overloads;
         let demand = overloads.demand(self.load_bytes(), self.within);
+        let is_untimed = !self.shows_load(&request.items);
         let node = &mut self.work.nodes[request.node];
+        node.is_untimed |= is_untimed;
         let enter = || node.target.to.load.enter(demand);
         node.entry.get_or_insert_with(enter).ahead == 0
     }
 
     #[cold]
     pub(super) fn leave(&mut self) {
-        for node in &mut self.work.nodes {
-            if node.entry.take().is_some() {
-                node.target.to.load.leave();
-            }
-        }
+        self.work.nodes.iter_mut().for_each(Node::leave);
     }
 
     fn load_bytes(&self) -> u64 {
@@ -56,14 +62,16 @@ impl Call<'_, '_> {
     pub(super) fn note_answer(&mut self, node: usize, items: &Items, now: Instant, is_late: bool) {
         let own = &self.work.nodes[node];
         let is_last = own.in_flight == 1 && own.queued.is_empty() && own.open.is_none();
-        if own.has_missed || !(is_late || is_last) {
+        if own.is_untimed || !(is_late || is_last) {
             own.target.to.load.heard(now_ns());
         } else if is_late {
             self.note_miss(node, items, true, now - self.begun);
-        } else if self.shows_load(items) {
-            let overloads = &self.tables[0].args.puller.cluster.overloads;
-            let call = self.ended(node, now - self.begun);
-            overloads.answered(&own.target.to.load, now_ns(), call);
+        } else {
+            (own.target.to.load).answered(now_ns(), self.ended(node, now - self.begun));
+        }
+        // The call may go on waiting for a silent node, which is no load on this one.
+        if is_last {
+            self.work.nodes[node].leave();
         }
     }
 
@@ -91,10 +99,10 @@ impl Call<'_, '_> {
     /// A call counts once at a node, however many of its requests are late.
     fn note_miss(&mut self, node: usize, items: &Items, is_answering: bool, took: Duration) {
         let cluster = &self.tables[0].args.puller.cluster;
-        if cluster.sheds_load && !self.work.nodes[node].has_missed && self.shows_load(items) {
+        if cluster.sheds_load && !self.work.nodes[node].is_untimed && self.shows_load(items) {
             let (to, call) = (&self.work.nodes[node].target.to, self.ended(node, took));
             (cluster.overloads).missed((&to.route, &to.load), now_ns(), call, is_answering);
-            self.work.nodes[node].has_missed = true;
+            self.work.nodes[node].is_untimed = true;
         }
     }
 }

@@ -42,8 +42,9 @@ pub(super) struct Node {
     waited: Duration,
     /// `Some` while the call counts in the node's load.
     pub(super) entry: Option<overload::Entry>,
-    /// Whether the node's load has been told that the call was late.
-    pub(super) has_missed: bool,
+    /// Whether the node's load is to learn no more of the call's time: it has learnt that the call
+    /// was late, or a request may have waited for something else.
+    pub(super) is_untimed: bool,
 }
 
 /// Frames for one node that travel together.
@@ -180,7 +181,7 @@ fn find_node(nodes: &mut Vec<Node>, at: usize, args: &PullArgs<'_>, to: &Arc<Nod
             awaited: None,
             waited: Duration::ZERO,
             entry: None,
-            has_missed: false,
+            is_untimed: false,
         });
         nodes.len() - 1
     })
