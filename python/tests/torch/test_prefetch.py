@@ -18,7 +18,7 @@ import mneme.torch
 import numpy as np
 import pytest
 import torch
-from mneme.torch import prefetch
+from mneme.torch import fence, prefetch, prefetches
 from test_training import Server
 from torch import distributed, nn
 
@@ -174,6 +174,51 @@ def test_only_lookups_that_train_create_rows(remote, create):
     assert [*map(len, tables)] == [4, 2]
 
 
+def test_an_evaluation_does_not_bring_an_erased_row_back(remote, create):
+    table = remote.table(create(init="constant:1").name)
+    module = mneme.torch.Embedding(table)
+    for ids in prefetch(module, [[1, 2], [3, 4]], lambda own: {module: own}):
+        module.train()(ids)
+        table.delete(ids[:1])
+        assert module.eval()(ids)[:, 0].tolist() == [0, 1]
+        assert module.train()(ids[1:])[0, 0] == 1 and ids[0] not in table
+
+
+def test_a_lookup_of_another_thread_outlasts_the_batch(remote, create, monkeypatch):
+    def after_the_batch(self, *arguments):
+        next(batches, None)  # as the loop's thread may at this moment
+        return wait(self, *arguments)
+
+    module = mneme.torch.Embedding(remote.table(create(default=3.25).name)).eval()
+    batches, wait = iter(prefetch(module, [[1]], lambda ids: {"": ids})), prefetches.Prefetch.wait
+    monkeypatch.setattr(prefetches.Prefetch, "wait", after_the_batch)
+    assert module(next(batches)).tolist() == [[3.25] * 4]
+
+
+def test_an_unused_prefetch_does_not_keep_the_keys_of_all_steps(remote, create, monkeypatch):
+    monkeypatch.setattr(prefetches, "CHANGES_MAX", 2)
+    module = mneme.torch.Embedding(remote.table(create(kind="dense", rows=4).name))
+    sparse = mneme.torch.Optimizer(module, 1)
+    module.prefetch([1, 2])
+    for _ in range(5):
+        module([1]).sum().backward()
+        sparse.step()
+    (rows,) = module._prefetched[0].tables.values()
+    assert len(rows.changed) <= 2 and module([1, 2])[:, 0].tolist() == [-5, 0]
+
+
+def test_a_forked_child_does_not_use_the_store_of_its_parent(remote, create, monkeypatch):
+    module = mneme.torch.Embedding(remote.table(create().name))
+    module.prefetch([1])
+    monkeypatch.setattr(fence, "job_store", store := mock.Mock())
+    if not (child := os.fork()):
+        try:
+            mneme.writes.note([module.table])
+        finally:
+            os._exit(store.call_count)
+    assert os.waitpid(child, 0)[1] == 0
+
+
 def test_a_step_that_is_finished_later_leaves_no_stale_row(remote, create):
     table = remote.table(create().name)
     module = mneme.torch.Embedding(table)
@@ -199,7 +244,7 @@ def test_the_loop_is_that_of_the_batches(remote, create):
     assert len(batches) == 3 and list(batches) == list(batches) == [[1], [2], [3]]
     for _ in batches:
         break
-    assert not mneme.torch.prefetches.current
+    assert not prefetches.current
     with pytest.raises(KeyError):
         seen.extend(prefetch(module, failing(), lambda own: {"": own}))
     assert seen == [[1], [2]]

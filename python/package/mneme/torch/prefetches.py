@@ -7,6 +7,7 @@ pushed since are pulled again, and after any other change of a table all its row
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,6 +26,9 @@ from mneme.torch.tensors import HOST, staging
 
 #: The key in the ranks' store that counts their changes outside of steps.
 _CHANGES_KEY = "mneme/changes"
+
+#: Rows that no lookup takes follow only so many changes, whose keys they keep in memory.
+CHANGES_MAX = 64
 
 #: The prefetch of the present batch of each loop.
 current: list[Prefetch] = []
@@ -59,11 +63,12 @@ class Rows:
         self.use = Use(use.source, use.table, use.dim, None, None, False, False)
         self.name, self.keys = use.source.short_name, keys
         self.values = np.empty((len(keys), use.dim), np.float32)
-        #: Says whether lookups are about to create the missing rows of all keys.
+        #: Says whether lookups are about to create the missing rows of all keys. It is dropped once
+        #: they are created, so that a row which is erased afterwards does not come back.
         self.creates = creates
         #: The table's count in `writes` that the values have, apart from the `changed` keys.
         self.count: int | None = None
-        self.changed: list[Keys] = []
+        self.changed: list[list[Keys]] = []
         #: Whether the values are from the background, so that missing rows may exist by now.
         self.is_early = False
         self.has_created = False
@@ -95,13 +100,15 @@ class Rows:
         """The positions that must be pulled for the values to be current."""
         count, changed, is_early = self.count, self.changed, self.is_early
         self.count, self.changed, self.is_early = writes.counts[self.name], [], False
+        if inserts:
+            self.creates = None
         if count != self.count:
             self.has_created = inserts
             return slice(None)
         lacks_rows = is_early or (inserts and not self.has_created)
         again = self.may_be_missing() if lacks_rows else np.zeros(len(self.keys), bool)
         self.has_created |= inserts
-        for keys in changed:
+        for keys in itertools.chain(*changed):
             if keys.dtype == self.keys.dtype:  # or it is a namesake in another cluster
                 at, are_there = self.positions(keys)
                 again[at[are_there]] = True
@@ -150,8 +157,10 @@ class Prefetch:
         """`writes` has counted one change of each of these tables."""
         for rows in list(self.tables.values()):
             if rows.count is not None and rows.name in keys:
-                rows.changed += keys[rows.name]
+                rows.changed += [keys[rows.name]] if keys[rows.name] else []
                 rows.count += 1
+                if len(rows.changed) > CHANGES_MAX:
+                    rows.count, rows.changed = None, []
 
     def submit(self) -> None:
         """Begins to pull all rows in the background. That creates none."""
@@ -195,17 +204,19 @@ class Prefetch:
 
     def take(self, uses: list[Use], found: list[tuple[Rows, Any]]) -> list[Keys] | None:
         """The rows that `find` has found, or `None` if the lookup must pull them itself."""
-        is_ready = not self._lock.locked()
+        is_ready = True
         for use, (rows, at) in zip(uses, found):
             if not use.inserts:
                 rows.was_read |= not rows.inserted.any()
-            else:
+            elif not rows.inserted.all():
                 rows.inserted[at] = True
                 if not rows.has_created and rows.inserted.all():
                     rows.creates = _always
                 is_ready &= rows.has_created or not (rows.creates and rows.creates())
             is_ready &= rows.is_current()
-        if not is_ready and self.wait(uses) is None:
+        # Another thread may be pulling the rows, and may fail or close this prefetch meanwhile.
+        must_wait = not is_ready or self._lock.locked()
+        if must_wait and (self.wait(uses) is None or not all(own.is_current() for own, _ in found)):
             return None
         for use, (rows, at) in zip(uses, found):
             if use.inserts and not rows.has_created and rows.may_be_missing()[at].any():
@@ -246,15 +257,16 @@ class Prefetch:
             rows.use.source.wait_for_step()
 
     def _join(self) -> None:
-        while self._calls:
-            call, tables = self._calls[-1]
+        calls = self._calls  # `close` may replace the list
+        while calls:
+            call, tables = calls[-1]
             try:
                 has_rows = call is not None and bool(call.result())
             except MnemeError:
                 has_rows = False
             for rows in () if has_rows else tables:
                 rows.count = None
-            self._calls.pop()
+            calls.pop()
 
     def _pull(self, tables: list[Rows], lookups: Sequence[Lookup]) -> list[Any]:
         uses: list[Use] = []
@@ -351,7 +363,9 @@ def _hear_ranks() -> None:
 
 
 def _forget_in_child() -> None:
-    """A forked child cannot wait for the calls of its parent."""
+    """A forked child cannot wait for the calls of its parent, nor share its socket to the store."""
+    global _changes_of_ranks
+    _changes_of_ranks = None
     for prefetch in list(writes.watchers.values()):
         prefetch._calls = []
         prefetch.close()
