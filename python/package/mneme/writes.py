@@ -6,13 +6,17 @@ read before are then known to be old, and later reads see the change.
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 #: The changes of each table that `mneme.torch` reads, by its `short_name`.
-counts: dict[str, int] = {}
+counts: dict[str, int] = collections.defaultdict(int)
+
+#: The number of readers of each of those tables.
+_readers: dict[str, int] = collections.defaultdict(int)
 
 #: Each is called after a change of one of those tables.
 listeners: list[Callable[[], None]] = []
@@ -24,6 +28,19 @@ watchers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 def short_name(table: Any) -> str:
     """The name of a table or handle without its tenant."""
     return str(getattr(table, "name", table)).rpartition("/")[2]
+
+
+def follow(name: str, reader: object) -> None:
+    """Counts the changes of a table for as long as `reader` exists."""
+    _readers[name] += 1
+    counts.setdefault(name, 0)
+    weakref.finalize(reader, _forget, name).atexit = False
+
+
+def _forget(name: str) -> None:
+    _readers[name] -= 1
+    if not _readers[name]:
+        del _readers[name], counts[name]
 
 
 def note(tables: Iterable[Any] | None = None) -> None:

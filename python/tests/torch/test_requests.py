@@ -21,7 +21,7 @@ import mneme
 import mneme.torch
 import pytest
 import torch
-from mneme import _mneme
+from mneme import _mneme, writes
 from mneme.torch import guesses, publish_bundle, serve
 from mneme.torch.attached import stores
 from test_bundles import until
@@ -254,6 +254,57 @@ def test_computed_ids_are_named_once_and_not_searched_for_ever(pair, caplog, mon
     for ids in requests(20):
         pair[0](hashed_one_by_one, ids)
     assert len(searches) == 2 * 3 and caplog.text.count("give serve that function as `ids`") == 1
+
+
+def test_a_long_request_searches_and_remembers_only_so_much(pair, monkeypatch):
+    def generated(model, ids):
+        for _ in range(30):
+            ids = model.b(ids).argmax(2)
+        return ids, len(mneme.torch.requests.current()._done)
+
+    searched, candidates = [], guesses._candidates
+    monkeypatch.setattr(mneme.torch.requests, "SEARCHED_MAX", 20)
+    monkeypatch.setattr(mneme.torch.requests, "LOOKUPS_MAX", 25)
+    monkeypatch.setattr(guesses, "_candidates", lambda *own: searched.append(1) or candidates(*own))
+    assert pair[0](generated, IDS)[1] == 25 and len(searched) < 40
+
+
+def test_each_of_many_requests_at_one_time_makes_one_pull(pair, pulls, monkeypatch):
+    def slow(*arguments):
+        if len(pulls) < 8:  # another request begins while this one waits for its rows
+            pulls.append(None)
+            contextvars.Context().run(pair[0], by_columns, IDS)
+        return look_up(*arguments)
+
+    warm(pair[0], by_columns)
+    look_up = _mneme.look_up
+    monkeypatch.setattr(_mneme, "look_up", slow)
+    pulls.clear()
+    assert_same(*(own(by_columns, IDS) for own in pair))
+    assert pulls[8:] == [3] * 9
+
+
+def test_a_lookup_that_requests_no_longer_make_is_no_longer_guessed(pair, pulls):
+    warm(pair[0], by_columns)
+    for _ in range(mneme.torch.requests.UNUSED_MAX + 1):
+        pair[0](lambda model, ids: model.a(ids), IDS)
+    assert pulls[-2:] == [3, 1]
+
+
+def test_a_closed_version_leaves_neither_its_class_nor_its_names(cluster, remote):
+    def build():
+        class Local(Tied):
+            def forward(self, ids):
+                return super().forward(ids)
+
+        return Local()
+
+    name, _ = published(cluster, Tied)
+    with serve(build, remote, name) as served:
+        kind = weakref.ref(type(served.current().model))
+    while gc.collect() and kind():
+        continue
+    assert kind() is None and not any(own.startswith(f"{name}.") for own in writes.counts)
 
 
 def test_a_function_gives_the_ids_that_cannot_be_guessed(remote, features, pulls):

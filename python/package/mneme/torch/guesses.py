@@ -53,6 +53,8 @@ class Arguments:
         self.roots = roots
         #: So many roots were known at the first lookup. Guesses from those need no second pull.
         self.first = 0
+        #: The arrays that have been searched for ids.
+        self.searched = 0
         self._opened: dict[Path, Any] = {(): roots}
 
     def add(self, key: Any, value: Any) -> None:
@@ -220,9 +222,11 @@ def _candidates(path: Path, array: Keys, ids: Keys, rows: int) -> Iterator[Guess
 
 def _search(arguments: Arguments, ids: Keys, rows: int) -> list[Guess]:
     """The guesses that give these ids, the most likely first."""
+    searched = list(arguments.arrays())
+    arguments.searched += len(searched)
     found = [
         guess
-        for path, array in arguments.arrays()
+        for path, array in searched
         if array.size and array.dtype == ids.dtype
         for guess in _candidates(path, array, ids, rows)
         if guess.fits(arguments, ids)

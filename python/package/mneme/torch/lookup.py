@@ -151,7 +151,7 @@ class Source:
         # `torch.compile` cannot read the name from the table, which is a native object.
         self.name: str = self.table.name
         self.short_name = self.table._short_name
-        writes.counts.setdefault(self.short_name, 0)
+        writes.follow(self.short_name, self)
         self.handle = str(next(_handles))
         by_handle[self.handle] = self
 

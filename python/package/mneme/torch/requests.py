@@ -41,6 +41,9 @@ UNUSED_MAX = 4
 #: A lookup whose ids cannot be guessed tries to learn from only one of so many requests.
 LOST_PAUSE = 8
 
+#: A request stops learning once it has searched so many arrays, so that none takes seconds.
+SEARCHED_MAX = 4096
+
 #: What stands in for these `forward` methods of torch in a served model. It only saves time.
 SHORTCUTS: dict[Any, Callable[..., Any]] = {}
 
@@ -49,6 +52,9 @@ AddIds = Callable[..., None]
 
 #: The body of a coroutine or a generator runs after its call.
 _RUNS_LATER = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+
+#: The wrapper of each method. Versions share it, or `torch.compile` would compile each anew.
+_requests: weakref.WeakValueDictionary[Any, Callable[..., Any]] = weakref.WeakValueDictionary()
 
 _current: contextvars.ContextVar[Request | None] = contextvars.ContextVar("mneme", default=None)
 
@@ -90,6 +96,8 @@ class _Step:
 
     def learn(self, model: _Model, arguments: Arguments, lookup: Lookup, needs_rows: bool) -> None:
         """Follows a lookup that had to pull."""
+        if arguments.searched >= SEARCHED_MAX:
+            return
         if self.lost % LOST_PAUSE:
             self.lost += 1
             return
@@ -179,6 +187,8 @@ class Request:
         self._counts: dict[Any, int] = {}
         #: The lookups that were made or guessed.
         self._done: set[Any] = set()
+        #: The lookups that were guessed and are yet to be made.
+        self.unused: set[_Step] = set()
         #: The signature and the outputs of each guessed lookup that is yet to be made.
         self._outputs: dict[Any, tuple[list[Any], list[torch.Tensor]]] = {}
         self._prefetch: Prefetch | None = None
@@ -196,10 +206,13 @@ class Request:
         at_nodes, places = at_nodes and pools_at_nodes(features, True), self._model.places
         tables = (len(features), *[places.get(own.source) for own in uses])
         name = tables, self._counts.get(tables, 0)
+        if name[1] >= LOOKUPS_MAX:  # a method may loop for as long as the server runs
+            return None, None
         self._counts[tables] = name[1] + 1
         self._done.add(name)
         if (step := self._plan.get(name)) is not None:
             step.unused = 0
+            self.unused.discard(step)
         earlier = Earlier(features, features[0].ids if given is None else given)
         signature, outputs = self._outputs.pop(name, (None, None))
         if outputs and not needs_rows and signature == _signature(uses, features, at_nodes, device):
@@ -278,7 +291,7 @@ class Request:
                 self._done.add(name)
                 source = guess[0].uses[0].source
                 if not (source.is_in_place or source.short_name in prefetch.failed):
-                    step.unused += 1
+                    self.unused.add(step)
                     guessed[name] = guess
         return guessed
 
@@ -293,7 +306,6 @@ def current() -> Request | None:
     return request if request is not None and request.is_open else None
 
 
-@functools.cache  # all versions of a model share it, or `torch.compile` would compile each anew
 def _as_request(method: Callable[..., Any], name: str) -> Callable[..., Any]:
     @functools.wraps(method)
     def call(self: Any, /, *arguments: Any, **options: Any) -> Any:
@@ -308,7 +320,7 @@ def _as_request(method: Callable[..., Any], name: str) -> Callable[..., Any]:
 
     call.is_of_mneme = True  # type: ignore[attr-defined]
     private.never_compile(call, but_its_calls=True)
-    return call
+    return _requests.setdefault((method, name), call)
 
 
 def _begin(module: nn.Module, method: str, arguments: Any, options: Any) -> Request | None:
@@ -330,6 +342,8 @@ def _begin(module: nn.Module, method: str, arguments: Any, options: Any) -> Requ
 def _end(request: Request) -> None:
     _current.set(request.outer)
     request.is_open = False
+    while request.unused:  # not earlier, since many requests may wait for their rows at one time
+        request.unused.pop().unused += 1
     for call in request.at_end:
         call()
 
