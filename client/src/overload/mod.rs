@@ -172,6 +172,13 @@ impl Load {
             && self.in_flight.load(Relaxed) >= BUSY_WITH.0
     }
 
+    /// The step of a call that is still in flight. Later calls count too, if they are more than the
+    /// earlier ones: callers that share frames come in waves, whose first call waits for all.
+    fn step_ns(&self, entry: Entry, took: Duration) -> u64 {
+        let others = self.in_flight.load(Relaxed).saturating_sub(1);
+        ns(took) / (entry.ahead.max(others) + LONE_CALL_STEPS)
+    }
+
     /// Records an answer that ends no call.
     pub(crate) fn heard(&self, now_ns: u64) {
         self.heard_ns.store(now_ns, Relaxed);
@@ -186,7 +193,7 @@ impl Load {
         self.used_ns.store(now_ns, Relaxed);
         let Some(entry) = call.entry else { return };
         let step = &self.steps_ns[size_class(call.bytes)];
-        let own = ns(call.took) / (entry.ahead + LONE_CALL_STEPS);
+        let own = self.step_ns(entry, call.took);
         let margin = self.margin.load(Relaxed);
         if !self.sheds(now_ns) {
             let owed = self.owed.load(Relaxed).saturating_sub(call.weight());
@@ -236,7 +243,7 @@ impl Load {
             }
             // The call was cut short, so it can only raise the mean.
             let step = &self.steps_ns[size_class(call.bytes)];
-            let own = ns(call.took) / (entry.ahead + LONE_CALL_STEPS);
+            let own = self.step_ns(entry, call.took);
             if own > step.load(Relaxed) {
                 add_to_mean(step, own);
             }

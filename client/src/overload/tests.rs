@@ -84,7 +84,6 @@ impl Scene<'_> {
                     entry: Some(entry),
                     took: Duration::from_nanos(end_ns - begun_ns),
                 };
-                load.leave(entry);
                 let outcome = &mut outcomes[own as usize % self.kinds.len()];
                 if call.took < within {
                     outcome.timely += 1;
@@ -93,6 +92,7 @@ impl Scene<'_> {
                     outcome.late += 1;
                     load.missed(end_ns, call, true);
                 }
+                load.leave(entry);
             }
             let at = number as usize % self.kinds.len();
             let kind = self.kinds[at];
@@ -233,7 +233,7 @@ fn a_distant_node_with_some_late_calls_is_not_shed_for_long_after_a_pause() {
         unreachable!()
     };
     assert!(
-        (1..paused.timely / 20).contains(&paused.refused),
+        (1..paused.timely / 10).contains(&paused.refused),
         "{paused:?}"
     );
 }
@@ -327,6 +327,27 @@ fn shedding_ends_later_for_large_calls_but_also_at_a_busy_node() {
         node.answered(end_ns - MS, call());
         assert!(node.sheds(end_ns - MS) && !node.sheds(end_ns));
     }
+}
+
+#[test]
+fn waves_of_calls_that_end_together_grow_while_they_have_time_to_spare() {
+    let (node, took) = (slow_node(true), Duration::from_micros(1500));
+    node.margin.store(MARGIN_MAX * ONE, Relaxed);
+    node.reopened_ns.store(START, Relaxed);
+    let wave = |_| {
+        let has_room = |at: &usize| *at == 0 || !node.is_full(START, HURRIED);
+        let all = Vec::from_iter((0..64).take_while(has_room).map(|_| node.enter(HURRIED)));
+        for own in &all {
+            node.margin.store(MARGIN_MAX * ONE, Relaxed);
+            let (bytes, entry) = (HURRIED.bytes, Some(*own));
+            node.answered(START, Ended { bytes, entry, took });
+            node.leave(*own);
+        }
+        node.margin.store(MARGIN_MAX * ONE, Relaxed);
+        all.len()
+    };
+    let sizes = Vec::from_iter((0..200).map(wave));
+    assert_eq!(sizes.last(), Some(&64), "{sizes:?}");
 }
 
 #[test]
