@@ -17,7 +17,8 @@ use crate::lateness::{SIZES, size_class};
 use crate::limits::{
     ANSWERS_PER_MISS, BUSY_WITH, HOPELESS_WEIGHT, LONE_CALL_STEPS, MARGIN_ANSWERS, MARGIN_MAX,
     MARGIN_WHOLE_MAX, OVERLOAD_OWED, OVERLOAD_PROBED_AFTER, OVERLOAD_WATCHED, PULL_REVIEWED_EVERY,
-    SHED_PERIOD, STEP_FADES_IN, WEIGHT_BYTES, WEIGHT_PER_PERIOD,
+    REFUSAL_IS_LONE_AFTER, REFUSALS_PER_YIELD, SHED_PERIOD, STEP_FADES_IN, WEIGHT_BYTES,
+    WEIGHT_PER_PERIOD,
 };
 use crate::router::NodeRoute;
 
@@ -167,7 +168,7 @@ impl Load {
     }
 
     #[inline]
-    pub(crate) fn is_busy(&self) -> bool {
+    fn is_busy(&self) -> bool {
         self.bytes_in_flight.load(Relaxed) >= BUSY_WITH.1
             && self.in_flight.load(Relaxed) >= BUSY_WITH.0
     }
@@ -266,6 +267,40 @@ fn add_to_mean(mean: &AtomicU64, value: u64) {
     match mean.load(Relaxed) {
         0 => mean.store(value, Relaxed),
         before => mean.store((15 * before + value) / 16, Relaxed),
+    }
+}
+
+/// The calls of one thread that were refused in a row.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct Refusals {
+    count: u32,
+    /// The timeout of the last, and when it returned.
+    within: Duration,
+    pub(crate) last_ns: u64,
+}
+
+impl Refusals {
+    pub(crate) const NONE: Self = Self {
+        count: 0,
+        within: Duration::ZERO,
+        last_ns: 0,
+    };
+
+    /// Adds a refusal, and returns whether the thread should let others run first.
+    ///
+    /// It should if it has slept since the last one, because a wake-up for each request would take
+    /// the core from the calls in flight. So would a loop of retries. But timeouts that grow show
+    /// that it works off its program's queue, which must not be delayed.
+    #[inline]
+    pub(crate) fn after(self, now_ns: u64, within: Duration) -> (Self, bool) {
+        let has_slept = self.last_ns > 0 && now_ns > self.last_ns + ns(REFUSAL_IS_LONE_AFTER);
+        let count = self.count * u32::from(within <= self.within) + 1;
+        let next = Self {
+            count: count % REFUSALS_PER_YIELD,
+            within,
+            last_ns: now_ns,
+        };
+        (next, has_slept || count == REFUSALS_PER_YIELD)
     }
 }
 

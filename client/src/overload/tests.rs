@@ -351,6 +351,20 @@ fn waves_of_calls_that_end_together_grow_while_they_have_time_to_spare() {
 }
 
 #[test]
+fn a_refused_thread_yields_after_a_sleep_and_in_a_loop_but_not_while_it_works_off_a_queue() {
+    for (apart_ns, growth_ns, expected) in [(MS, 0, 31), (US, 0, 2), (US, 5 * US, 0)] {
+        let mut refusals = Refusals::NONE;
+        let yields = (0..32).filter(|at| {
+            let within = Duration::from_nanos(MS + at * growth_ns);
+            let (next, yields) = refusals.after(START + at * apart_ns, within);
+            refusals = next;
+            yields
+        });
+        assert_eq!(yields.count(), expected);
+    }
+}
+
+#[test]
 fn one_large_call_among_small_ones_makes_no_node_busy() {
     let (node, bytes) = (Load::default(), 1 << 20);
     (0..4).for_each(|_| _ = node.enter(HURRIED));

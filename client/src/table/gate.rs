@@ -14,9 +14,11 @@ use super::Table;
 use crate::call_log::CallEvent;
 use crate::clock::now_ns;
 use crate::error::ClientError;
-use crate::limits::REFUSALS_PER_YIELD;
 use crate::options::{Keys, PullOptions};
+use crate::overload::Refusals;
 use crate::router::NodeRoute;
+
+thread_local!(static REFUSALS: Cell<Refusals> = const { Cell::new(Refusals::NONE) });
 
 /// One table's part of a call.
 type Asked<'a> = (&'a Table, Keys<'a>, &'a PullOptions);
@@ -52,11 +54,7 @@ impl Table {
 #[doc(hidden)]
 #[inline(never)]
 pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), Refused> {
-    // The thread's refusals in a row, and the timeout of the last.
-    thread_local! {
-        static REFUSALS: Cell<(u32, Duration)> = const { Cell::new((0, Duration::ZERO)) };
-    }
-    let (refusals, last_within) = REFUSALS.take();
+    let refusals = REFUSALS.take();
     let Some((first, ..)) = pulls.clone().next() else {
         return Ok(());
     };
@@ -81,11 +79,10 @@ pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), R
     }
     let demand = cluster.overloads.demand(bytes, within);
     let shedding = cluster.overloads.shedding.load();
-    let load_of = |node: &NodeRoute| {
+    let is_full = |node: &NodeRoute| {
         let own = shedding.iter().find(|(own, _)| own.is_process_of(node));
-        own.map(|(_, load)| load)
+        own.is_some_and(|(_, load)| load.is_full(now_ns, demand))
     };
-    let is_full = |node: &NodeRoute| load_of(node).is_some_and(|own| own.is_full(now_ns, demand));
     if !shedding.iter().any(|(node, _)| is_full(node)) {
         return Ok(());
     }
@@ -102,19 +99,12 @@ pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), R
         node: Some((cluster.nodes.to(&node), Duration::ZERO)),
         ..CallEvent::default()
     });
-    // Timeouts grow while a thread works off its program's queue, which a yield would only delay.
-    let refusals = if within > last_within {
-        1
-    } else {
-        refusals + 1
-    };
-    // A busy node needs no call yet, and a thread that went on would sleep until the next request.
-    // A wake-up for each costs more than letting the calls in flight run first.
-    if refusals == REFUSALS_PER_YIELD || load_of(&node).is_some_and(|own| own.is_busy()) {
+    let (mut refusals, yields) = refusals.after(now_ns, within);
+    if yields {
         std::thread::yield_now();
-    } else {
-        REFUSALS.set((refusals, within));
+        refusals.last_ns = crate::clock::now_ns();
     }
+    REFUSALS.set(refusals);
     let node = Arc::clone(&node.name);
     Err(Refused { node })
 }
