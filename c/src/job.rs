@@ -9,6 +9,7 @@ use std::ffi::{c_int, c_void};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
+use std::time::Instant;
 
 use mneme_host::sync::lock;
 use tokio::sync::Notify;
@@ -226,7 +227,7 @@ impl Completion {
 pub fn start(
     table: Arc<Table>,
     keys: Vec<u64>,
-    pull: Pull,
+    mut pull: Pull,
     mut completion: Completion,
     slot: Option<Slot<Job>>,
 ) -> Result {
@@ -253,7 +254,11 @@ pub fn start(
     completion.set_word(0);
     let format = Arc::clone(&table.format);
     let inner = table.inner.to_async();
+    let deadline = (pull.options.deadline).unwrap_or(table.connection.client.config().deadline);
+    let began = Instant::now();
     spawn(Box::pin(async move {
+        // The job may have waited for others.
+        pull.options.deadline = Some(deadline.saturating_sub(began.elapsed()));
         let pulling = pull.run_async(&inner, &format, &keys);
         let outcome = catch_panic(unless_cancelled(&progress.cancel, pulling))
             .await

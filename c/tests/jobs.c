@@ -2,6 +2,7 @@
 #include "scenarios.h"
 
 #include <sys/mman.h>
+#include <time.h>
 
 /* The sanitizer does not see the library's own stores, so a page fault has to. */
 typedef struct {
@@ -107,6 +108,30 @@ void close_during_wait(void) {
         __atomic_store_n(&will_wait, 1, __ATOMIC_RELEASE);
         OK(mneme_job_wait(own_job));
     }
+}
+
+/* A pull spends its deadline also while it waits for earlier ones. */
+void queued_pulls(void) {
+    enum { JOBS = 30, MANY = 60000 };
+    static uint64_t many[MANY];
+    static uint8_t rows[JOBS + 1][MANY * ROW_BYTES];
+    mneme_job *jobs[JOBS + 1];
+    struct timespec began, ended;
+    for (int i = 0; i < MANY; i++) many[i] = i % ROWS;
+    pulls();
+    for (int i = 0; i <= JOBS; i++) {
+        size_t count = i < JOBS ? MANY : 1;
+        clock_gettime(CLOCK_MONOTONIC, &began);
+        OK(mneme_pull_async(words, many, count, rows[i], count * ROW_BYTES, NULL,
+                            WITH(pull_options, .deadline_us = i < JOBS ? 120000000 : 100000), NULL,
+                            &jobs[i]));
+    }
+    int code = mneme_job_wait(jobs[JOBS]);
+    clock_gettime(CLOCK_MONOTONIC, &ended);
+    double took_s = ended.tv_sec - began.tv_sec + (ended.tv_nsec - began.tv_nsec) / 1e9;
+    CHECK(code ? code == MNEME_ERROR_DEADLINE : took_s < 0.4);
+    for (int i = 0; i < JOBS; i++) OK(mneme_job_wait(jobs[i]));
+    for (int i = 0; i <= JOBS; i++) mneme_job_close(jobs[i]);
 }
 
 void silent_nodes(void) {

@@ -81,6 +81,7 @@ int main(int argc, char **argv) {
         NAMED(races), NAMED(callbacks), NAMED(silent_nodes), NAMED(signals), NAMED(forks),
         NAMED(close_at_exit), NAMED(panics), NAMED(allocations), NAMED(mistakes),
         NAMED(close_during_wait), NAMED(failures_at_exit), NAMED(stalled_table), NAMED(queued_push),
+        NAMED(queued_pulls),
         NAMED(cold_push), NAMED(cold_client), NAMED(crowd), NAMED(small_stack), NAMED(bundles),
         NAMED(monitoring), NAMED(device_refusals), NAMED(device_pulls), NAMED(pushes_at_exit),
         NAMED(too_large), NAMED(overloads), NAMED(gpu_lookups), NAMED(gpu_refusals),

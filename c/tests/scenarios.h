@@ -38,7 +38,7 @@ void pulls(void), shapes(void), pushes(void), engrams(void), caches(void), chang
 void races(void), callbacks(void), close_during_wait(void), silent_nodes(void);
 void signals(void), forks(void), close_at_exit(void), panics(void), allocations(void);
 void failures_at_exit(void), stalled_table(void), queued_push(void);
-void pushes_at_exit(void), too_large(void), overloads(void);
+void pushes_at_exit(void), too_large(void), overloads(void), queued_pulls(void);
 void cold_push(void), cold_client(void), crowd(void), small_stack(void);
 void gpu_lookups(void), gpu_refusals(void);
 void mistakes(void), bundles(void), monitoring(void), device_refusals(void), device_pulls(void);

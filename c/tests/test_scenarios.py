@@ -27,6 +27,10 @@ def test_an_overload_refuses_whole_calls(cluster: Cluster, scenarios: pathlib.Pa
     cluster.play([scenarios, "overloads", "tcp"])
 
 
+def test_a_queued_pull_keeps_its_deadline(cluster: Cluster, scenarios: pathlib.Path) -> None:
+    cluster.play([scenarios, "queued_pulls", "tcp"])
+
+
 @pytest.mark.parametrize(
     "name",
     [

@@ -131,7 +131,10 @@ impl Pulls {
         };
         let mut open = Vec::with_capacity(self.parts.len());
         let mut others = Vec::new();
+        // The job may have waited for others.
+        let left = until.saturating_duration_since(Instant::now());
         for part in &mut self.parts {
+            part.options.deadline = Some(left);
             if part.table.is_some() && part.outcome.is_none() {
                 open.push(part);
             } else {

@@ -336,10 +336,7 @@ pub fn begin<'a, 'py: 'a>(
     let mut shared_bytes = 0;
     for own in wanted {
         let target = Target::of(&own.target)?;
-        let options = PullOptions {
-            deadline: Some(left),
-            ..*own.options
-        };
+        let options = *own.options;
         let mut shape = Shape::NONE;
         // A handle keeps its table. Anything else is checked when the rows have come.
         let (opened, is_certain) = match (target.open(py, link.get(), &live)?, &target) {

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import pickle
+import time
 
 import mneme
 import numpy as np
@@ -61,6 +63,16 @@ def test_a_refused_pull_of_one_table_names_it(tables):
 def test_large_pulls_are_refused_too(client, name, keys, dim):
     table = client.create_table(name, dim=dim, shards=1)
     refusal(lambda deadline: table.pull(np.arange(keys), deadline=deadline), rounds=100)
+
+
+def test_a_background_pull_spends_its_deadline_also_while_it_waits_for_others(tables):
+    keys = np.arange(60_000)
+    earlier = [tables[0].pull_async(keys, deadline=120) for _ in range(30)]
+    began = time.monotonic()
+    with contextlib.suppress(mneme.DeadlineError):
+        tables[0].pull_async([1], deadline=0.2).result()
+        assert time.monotonic() - began < 0.6, "its rows came long after its deadline"
+    assert all(len(call.result()) == len(keys) for call in earlier)
 
 
 def test_a_pull_that_may_create_string_ids_is_never_refused(client, name):

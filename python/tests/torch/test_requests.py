@@ -317,8 +317,23 @@ def test_a_function_gives_the_ids_that_cannot_be_guessed(remote, features, pulls
             pulls.clear()
             assert_same(served(function, ids), features[1](function, ids))
             assert len(pulls) <= most
-    with pytest.raises(TypeError, match="return a dict"):
-        serve(Features, remote, features[0], ids=lambda *_: [])(stacked, IDS)
+
+
+@pytest.mark.parametrize(
+    ("ids", "says"),
+    [
+        (lambda *_: [], "return a dict"),
+        (lambda _, ids: {"a.weight": ids}, "'a.weight', which is no module of the model"),
+        (lambda _: {}, "takes 1 positional argument"),
+    ],
+)
+def test_a_wrong_function_of_ids_is_logged_once_and_fails_no_request(
+    remote, features, caplog, ids, says
+):
+    served = serve(Features, remote, features[0], ids=ids)
+    for own in requests(3):
+        assert_same(served(stacked, own), features[1](stacked, own))
+    assert caplog.text.count("the function `ids`") == 1 and says in caplog.text
 
 
 def test_any_public_method_is_a_request(pair, pulls):

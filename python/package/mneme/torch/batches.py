@@ -48,7 +48,11 @@ def add_ids(
     if not isinstance(ids, Mapping):
         raise TypeError(f"ids has returned {ids!r:.60}: return a dict of the ids by module name")
     for name, own in ids.items():
-        module = name if isinstance(name, nn.Module) else model.get_submodule(name)
+        try:
+            module = name if isinstance(name, nn.Module) else model.get_submodule(name)
+        except AttributeError:
+            line = f"ids has returned {name!r}, which is no module of the model"
+            raise ValueError(f"{line}: use the names of its named_modules()") from None
         for make_uses, features in _wanted(unwrapped(module), own):
             uses = make_uses()
             if not all(use.source.is_in_place for use in uses):

@@ -72,6 +72,20 @@ class _Model:
     def __init__(self, sources: dict[str, Source], plans: Plans) -> None:
         self.sources, self.plans = sources, plans
         self.places = {source: place for place, source in reversed(sources.items())}
+        self._has_warned = False
+
+    def add_ids(self, add: Callable[[Prefetch], None], prefetch: Prefetch) -> None:
+        """Calls the user's function of ids. It only saves time, so its error fails no request."""
+        try:
+            add(prefetch)
+        except Exception as error:
+            if not self._has_warned:
+                self._has_warned = True
+                logging.getLogger("mneme").warning(
+                    "the function `ids` of a served model has failed, so its lookups may each make "
+                    "a pull. It takes the arguments of `forward`: %r",
+                    error,
+                )
 
 
 #: The model of each module whose methods are requests, its name there, and its function of ids.
@@ -227,7 +241,7 @@ class Request:
             prefetch = self._prefetch = Prefetch()
             self.arguments.first = len(self.arguments.roots) + 1
             if self._add_ids is not None:
-                self._add_ids(prefetch)
+                self._model.add_ids(self._add_ids, prefetch)
         found = None
         if prefetch.tables and not lookup.at_nodes:
             found = prefetch.find(uses, _mneme.keys_to_pull(uses, features))
