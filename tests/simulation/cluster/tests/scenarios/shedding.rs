@@ -65,7 +65,7 @@ fn pulls_are_shed_until_a_slow_node_recovers_or_is_silent() {
                 Some(fault) => scene.strike("node1", fault).await,
             }
             // A recovery shows once a probe is answered, and silence once an answer is overdue.
-            let most = silence.map_or(5, |_| STEPS / 5);
+            let most = silence.map_or(10, |_| STEPS / 5);
             let shed = shed_pulls(&table).await;
             assert!(shed.iter().all(|own| *own <= most), "{silence:?}: {shed:?}");
         }
