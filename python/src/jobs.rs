@@ -269,6 +269,21 @@ impl Job {
         })
     }
 
+    /// A pull that has ended before it needed a job.
+    pub fn of_ended(pulls: Pulls, delivery: Delivery) -> Self {
+        let state = Arc::<State>::default();
+        state.end(Some(Outcome::Pulled(pulls)));
+        Self {
+            own: ProcessLocal::new(Running {
+                state,
+                abort: AbortHandle::new_pair().0,
+                on_loop: None,
+            }),
+            kind: Kind::Pull(delivery),
+            bytes: 0,
+        }
+    }
+
     fn state(&self, py: Python<'_>) -> PyResult<&Arc<State>> {
         Ok(&self.running(py)?.state)
     }

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::{join, join_all};
 use mneme_client::{
-    ClientError, PullOptions, Refusal, RowBuffer, Status, TableId, TablePull, blocking, pull_many,
-    pull_many_into,
+    ClientError, PullOptions, Refusal, RowBuffer, Status, Table, TableId, TablePull, admit,
+    blocking, pull_many, pull_many_into,
 };
 use tokio::time::timeout_at;
 use zerocopy::FromBytes;
@@ -107,6 +107,24 @@ impl Pulls {
             matches!(part.rows, Rows::Shared(_)) && !part.keys.may_push(&part.options)
         };
         self.parts.iter().all(is_plain)
+    }
+
+    /// Asks the gate, so that a refused call needs no job. Returns whether it is refused.
+    pub fn refuse_in_overload(&mut self) -> bool {
+        let asked = self.parts.iter().map(|part| {
+            let table = part.table.as_deref().filter(|_| part.outcome.is_none())?;
+            Some((table.as_async(), self.keys.lend(&part.keys), &part.options))
+        });
+        let is_shedding = |own: Option<(&Table, _, _)>| own.is_some_and(|own| own.0.is_shedding());
+        if !asked.clone().all(is_shedding) {
+            return false;
+        }
+        let Err(call) = admit(asked.flatten()) else {
+            return false;
+        };
+        let error = Arc::new(ClientError::from(call));
+        (self.parts.iter_mut()).for_each(|part| part.outcome = Some(Err(Arc::clone(&error))));
+        true
     }
 
     /// The error of all parts, if an overload has refused them.

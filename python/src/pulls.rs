@@ -336,7 +336,10 @@ pub fn begin<'a, 'py: 'a>(
     let mut shared_bytes = 0;
     for own in wanted {
         let target = Target::of(&own.target)?;
-        let options = *own.options;
+        let options = PullOptions {
+            deadline: Some(left),
+            ..*own.options
+        };
         let mut shape = Shape::NONE;
         // A handle keeps its table. Anything else is checked when the rows have come.
         let (opened, is_certain) = match (target.open(py, link.get(), &live)?, &target) {
@@ -386,6 +389,16 @@ pub fn begin<'a, 'py: 'a>(
     if outs.len() > 1 {
         check_disjoint(py, outs.iter(), OVERLAP)?;
     }
+    let delivery = Delivery {
+        link: link.clone().unbind(),
+        live: Arc::clone(&live),
+        receivers,
+        deadline,
+        form,
+    };
+    if pulls.refuse_in_overload() {
+        return Ok(Job::of_ended(pulls, delivery));
+    }
     let key_count = pulls.keys.len();
     pulls.rows.resize(shared_bytes, 0);
     let event_loop = if shared_bytes <= LOOP_PULL_BYTES_MAX && pulls.is_plain() {
@@ -396,13 +409,6 @@ pub fn begin<'a, 'py: 'a>(
     let pull = async move {
         pulls.run(&client, until).await;
         pulls
-    };
-    let delivery = Delivery {
-        link: link.clone().unbind(),
-        live: Arc::clone(&live),
-        receivers,
-        deadline,
-        form,
     };
     Job::pull(py, &live, key_count, event_loop, pull, delivery)
 }

@@ -59,6 +59,19 @@ def test_a_refused_pull_of_one_table_names_it(tables):
     assert pickle.loads(pickle.dumps(error)).table == tables[0].name and not error.others
 
 
+def test_a_refused_background_pull_has_ended_when_it_returns(tables):
+    ended = []
+
+    def call(deadline):
+        pull = tables[0].pull_async([1], deadline=deadline)
+        ended.append(pull.done())
+        return pull.result()
+
+    # A call that passes the gate may still be refused when its job begins.
+    refused = [(refusal(call).table, ended[-1]) for _ in range(20)]
+    assert refused.count((tables[0].name, True)) >= 10
+
+
 @pytest.mark.parametrize(("keys", "dim"), [(3000, 1), (600, 256), (9000, 256)])
 def test_large_pulls_are_refused_too(client, name, keys, dim):
     table = client.create_table(name, dim=dim, shards=1)
