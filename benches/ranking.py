@@ -2,13 +2,15 @@
 """A ranking server: threads that share one C client, and ask many tables within a short deadline.
 
 Valkey and memcached have as many servers as mneme has nodes, and no TLS. Each thread has a
-connection to each server, and a call sends it one multi-get. ranking.c has the callers.
+connection to each server, and a call sends it one multi-get. ranking.c has the callers, and
+ranking_caller.py those in Python.
 """
 
 from __future__ import annotations
 
 import functools
 import itertools
+import os
 import statistics
 import subprocess
 import tempfile
@@ -103,16 +105,20 @@ class Systems:
         threads: int,
         deadline_us: float,
         rate: int = 0,
-        is_mixed: bool = False,
+        is_varied: bool = False,
     ) -> Figures:
-        """`shape` is the number of tables in a call, and of the rows of each."""
+        """`shape` is the number of tables in a call, and of the rows of each.
+
+        With `is_varied`, the calls from C are mixed, and those from Python ask for sums.
+        """
         length_ms = self.options.ms * (OFFERED_ROUND_FACTOR if rate else 1)
-        numbers: tuple[float, ...] = (threads, *shape, length_ms, deadline_us, rate, is_mixed)
+        numbers: tuple[float, ...] = (threads, *shape, length_ms, deadline_us, rate, is_varied)
         numbers += tuple(self.ports.get(system, ()))
         cluster = self.clusters.get(system)
         program = self.programs.get(system, self.programs["mneme"])
         command = [program, system, *(str(int(number)) for number in numbers)]
-        environment = {"MNEME_CONFIG": str(cluster.config)} if cluster else {}
+        environment = {name: os.environ.get(name, "") for name in ("PATH", "PYTHONPATH")}
+        environment |= {"MNEME_CONFIG": str(cluster.config)} if cluster else {}
         return Figures(*map(float, subprocess.check_output(command, env=environment).split()))
 
 
@@ -221,18 +227,21 @@ def tail(options: Options, stack: ExitStack) -> None:
     row("p99 ms at half of Valkey's capacity", *cells)
 
 
+OVERLOAD_HEADS = "goodput / capacity", "% of sent calls late", "client's time for a timely call"
+
+
+def offer(name: str, of: Systems, rows: int, is_varied: bool, load: float) -> list[float]:
+    """The load is relative to the capacity, which is measured before and after it."""
+    call = functools.partial(of.call, name, (TABLES, rows), is_varied=is_varied)
+    threads = of.options.threads
+    before = call(threads, LONG_US)
+    own = call(2 * threads, 20_000, int(load * before.per_s))
+    free = Figures(*map(statistics.mean, zip(before, call(threads, LONG_US))))
+    return [own.per_s / free.per_s, 100 * own.late_share, own.processor_us / free.processor_us]
+
+
 def overload(options: Options, _: ExitStack) -> None:
-    """Loads that are relative to the capacity, which is measured before and after each round."""
-
-    def offer(name: str, of: Systems, rows: int, is_mixed: bool, load: float) -> list[float]:
-        call = functools.partial(of.call, name, (TABLES, rows), is_mixed=is_mixed)
-        before = call(options.threads, LONG_US)
-        own = call(2 * options.threads, 20_000, int(load * before.per_s))
-        free = Figures(*map(statistics.mean, zip(before, call(options.threads, LONG_US))))
-        return [own.per_s / free.per_s, 100 * own.late_share, own.processor_us / free.processor_us]
-
-    heads = "goodput / capacity", "% of sent calls late", "client's time for a timely call"
-    table("calls", "nodes", "load", *heads, *["goodput before"] * bool(options.before))
+    table("calls", "nodes", "load", *OVERLOAD_HEADS, *["goodput before"] * bool(options.before))
     for nodes, cases in (1, [(1, False), (1, True), (40, False), (400, False)]), (4, [(1, False)]):
         with ExitStack() as stack:
             systems = Systems(options, stack, nodes)
@@ -245,8 +254,27 @@ def overload(options: Options, _: ExitStack) -> None:
                 row(f"{TABLES} x {rows}" + ", mixed" * is_mixed, nodes, f"{load}", *cells)
 
 
+def interfaces(options: Options, stack: ExitStack) -> None:
+    """Overloads of Python, and of the gateway, which is a user of the async Rust client."""
+    systems = Systems(options, stack)
+    systems.add_mneme()
+    cluster = systems.clusters["mneme"]
+    _, ready = cluster.serve("resp --deadline 20ms")
+    systems.ports["gateway"] = [int(ready["listen"].split(":")[1])]
+    calls = [(1, False), (40, False), (80, True)]
+    table("callers", "calls", "load", *OVERLOAD_HEADS[:2])
+    for way, own in {"threads": calls, "asyncio": calls, "gateway": calls[1:2]}.items():
+        systems.clusters[way] = cluster
+        systems.programs[way] = Path(__file__).with_name("ranking_caller.py")
+        for (rows, has_sums), load in itertools.product(own, (1.5, 3)):
+            found = alternate(options.rounds, [way], offer, systems, rows, has_sums, load)[way]
+            cells = [spread(column) for column in zip(*found)][:2]
+            row(way, f"{TABLES} x {rows}" + ", sums" * has_sums, f"{load}", *cells)
+
+
 if __name__ == "__main__":
     parser = harness.parser(__doc__, threads=32, rounds=3, ms=1000)
     parser.add_argument("--prefix", type=Path, default=harness.TARGET / "c", help="of `make c`")
     parser.add_argument("--before", type=Path, help="another binary, beside its libmneme_c.a")
-    harness.main(parser, throughput, kinds, deadlines_and_tables, offered_load, tail, overload)
+    parts = throughput, kinds, deadlines_and_tables, offered_load, tail, overload, interfaces
+    harness.main(parser, *parts)

@@ -39,7 +39,7 @@ cluster: 8GiB
     cluster_scale repair --nodes {64|4} --tables {1000|20}
 console:
     benches/console.py {|--nodes 2 --tables 30}
-ranking: namespace valkey memcached
+ranking: namespace valkey memcached numpy
     scripts/install_c "$BUILT/libmneme_c.a" "$OUT"
     scripts/at_mtu 1500 benches/ranking.py --prefix "$OUT" [--before "$BEFORE"] {|--ms 100}
 faults: valkey valkey_py

@@ -148,6 +148,8 @@ pub(crate) struct CallCounts {
     calls: ReadCounts,
     failures: AtomicU64,
     slow_calls: AtomicU64,
+    /// The calls that an overload has refused, which have no latency.
+    refused: AtomicU64,
 }
 
 impl CallCounts {
@@ -175,6 +177,7 @@ impl CallCounts {
         self.calls.add_to(sums);
         sums.failures += read(&self.failures);
         sums.slow_calls += read(&self.slow_calls);
+        sums.refused += read(&self.refused);
     }
 }
 
@@ -261,8 +264,8 @@ struct Joint {
     tables: Vec<(Arc<TableCounts>, u64)>,
     total_ns: u64,
     latencies: [u64; LATENCY_BUCKETS],
-    /// The calls that were slow, and those that have failed.
-    troubles: [u64; 2],
+    /// The calls that were slow, those that have failed, and those that were refused.
+    troubles: [u64; 3],
     /// A bit for each of `latencies` that is not 0.
     used: u64,
 }
@@ -283,13 +286,14 @@ impl Joint {
             buckets().for_each(|at| add(&own.latencies[at], self.latencies[at]));
             add(&own.total_ns, self.total_ns);
             add(&own.shards[0], keys);
-            if self.troubles != [0; 2] {
+            if self.troubles != [0; 3] {
                 add(&table.pulls.slow_calls, self.troubles[0]);
                 add(&table.pulls.failures, self.troubles[1]);
+                add(&table.pulls.refused, self.troubles[2]);
             }
         }
         buckets().for_each(|at| self.latencies[at] = 0);
-        (self.total_ns, self.troubles, self.used) = (0, [0; 2], 0);
+        (self.total_ns, self.troubles, self.used) = (0, [0; 3], 0);
     }
 }
 
@@ -298,19 +302,19 @@ impl JointCounts {
         Self([const { OnceLock::new() }; THREAD_STRIPES])
     }
 
-    /// Counts a pull of each of this client's `tables`, with its keys.
+    /// Counts a pull of each of this client's `tables`, with its keys. A refused one has no `took`.
     #[inline]
     pub(crate) fn count<'t>(
         &self,
         tables: impl Iterator<Item = (&'t Arc<TableCounts>, usize)> + Clone,
-        took: Duration,
+        took: Option<Duration>,
         [is_slow, has_failed]: [bool; 2],
     ) {
         let new = || Joint {
             tables: Vec::new(),
             total_ns: 0,
             latencies: [0; _],
-            troubles: [0; 2],
+            troubles: [0; 3],
             used: 0,
         };
         let stripe = self.0[stripe()].get_or_init(|| JointStripe(new().into()).into());
@@ -327,10 +331,12 @@ impl JointCounts {
         for ((_, sum), (_, keys)) in own.tables.iter_mut().zip(tables) {
             *sum += keys as u64;
         }
-        let took_ns = took.as_nanos() as u64;
-        own.total_ns += took_ns;
         own.troubles[0] += u64::from(is_slow);
         own.troubles[1] += u64::from(has_failed);
+        let Some(took_ns) = took.map(|took| took.as_nanos() as u64) else {
+            return own.troubles[2] += 1;
+        };
+        own.total_ns += took_ns;
         own.latencies[latency_bucket(took_ns)] += 1;
         own.used |= 1 << latency_bucket(took_ns);
     }

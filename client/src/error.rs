@@ -40,9 +40,12 @@ pub enum ClientError {
     /// Nodes did not answer in time, or cannot be reached.
     #[error(transparent)]
     Unavailable(Unavailable),
-    /// A pull was not sent, because it would have missed its deadline at an overloaded node. All
+    /// A pull was not sent, because it would have missed its deadline in an overload. All
     /// pulls of its call have this error, for which [`ClientError::is_deadline`] is true.
-    #[error("node '{node}' is overloaded: the pull would miss its deadline, and was not sent")]
+    #[error(
+        "node '{node}' or this client is overloaded: the pull would miss its deadline, and was not \
+         sent"
+    )]
     Overloaded {
         /// The node's name.
         node: Arc<str>,

@@ -189,6 +189,8 @@ pub use options::{
     ChangeReport, Keys, PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport,
     Transport, Values, WhereReport,
 };
+#[doc(hidden)]
+pub use overload::InFlight;
 pub use paths::adapter::RdmaStats;
 pub use paths::frames::rdma_features::RdmaFeatureTest;
 pub use paths::frames::rdma_test::RdmaPortTest;
@@ -209,7 +211,7 @@ pub use stats::{CallStats, ClientStats, NodeStats, TableStats};
 pub use table::Table;
 pub use table::describe::{ShardReport, TableReport};
 #[doc(hidden)]
-pub use table::gate::{Refused, admit};
+pub use table::gate::{AskedKeys, Gate, Refused, admit};
 pub use table::missing::MissingShard;
 pub use table::recover::{RecoveredShard, RecoveryReport};
 pub use table::scan::{Partition, Scan, ScanRows};

@@ -558,7 +558,7 @@ pub(crate) const BUSY_WITH: (u64, u64) = (4, 2 << 20);
 pub(crate) const REFUSALS_PER_YIELD: u32 = 16;
 
 /// A thread that is refused this long after its last refusal has probably slept in between.
-pub(crate) const REFUSAL_IS_LONE_AFTER: Duration = Duration::from_micros(100);
+pub(crate) const SLEEP_BETWEEN_REFUSALS: Duration = Duration::from_micros(100);
 
 /// A shedding node that has been idle for this long gets any call. Its answer
 /// shows whether the node has recovered.

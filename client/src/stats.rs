@@ -53,7 +53,7 @@ pub struct CallStats {
     /// The 99th percentile.
     pub p99_us: Option<f64>,
     /// The histogram's buckets that are not empty: the latency at which each ends, and its calls.
-    /// There are two buckets for each power of two.
+    /// There are two buckets for each power of two. Calls that an overload has refused are in none.
     pub latencies_ns: Vec<(u64, u64)>,
 }
 
@@ -79,6 +79,7 @@ pub(crate) struct Sums {
     pub(crate) missing_keys: u64,
     pub(crate) failures: u64,
     pub(crate) slow_calls: u64,
+    pub(crate) refused: u64,
     pub(crate) total_ns: u64,
     pub(crate) latencies: [u64; LATENCY_BUCKETS],
 }
@@ -90,6 +91,7 @@ impl Default for Sums {
             missing_keys: 0,
             failures: 0,
             slow_calls: 0,
+            refused: 0,
             total_ns: 0,
             latencies: [0; _],
         }
@@ -117,7 +119,7 @@ impl From<&Sums> for CallStats {
         let buckets = (0..).map(latency_bound_ns).take(LATENCY_BUCKETS);
         let buckets = buckets.zip(sums.latencies);
         Self {
-            calls: sums.latencies.iter().sum(),
+            calls: sums.latencies.iter().sum::<u64>() + sums.refused,
             keys: sums.keys,
             missing_keys: sums.missing_keys,
             failures: sums.failures,

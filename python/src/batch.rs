@@ -32,8 +32,9 @@ use crate::keys::Keys;
 use crate::limits::LOOKUP_BYTES_PER_ID;
 use crate::log::detached;
 use crate::many::BagGradients;
+use crate::opened::Opened;
 use crate::pulls::raise_first;
-use crate::table::{Opened, Table};
+use crate::table::Table;
 
 type Any<'py> = Bound<'py, PyAny>;
 

@@ -15,7 +15,8 @@ use crate::files::from_json;
 use crate::fork::ProcessLocal;
 use crate::key_reader::read_keys;
 use crate::log::{detached, forward};
-use crate::table::{Opened, Table, deadline_of};
+use crate::opened::Opened;
+use crate::table::{Table, deadline_of};
 
 /// Looks up a table's rows by tokens. `mneme.engram.Engram` wraps it.
 #[pyclass(frozen, module = "mneme._mneme")]

@@ -109,8 +109,8 @@ pub fn with_message(
         return raised.unwrap_or_else(|| PyKeyboardInterrupt::new_err(()));
     }
     let made = || {
-        if matches!(error, ClientError::Overloaded { .. }) {
-            // A refusal must cost far less than a pull.
+        if is_only_late(error) {
+            // In an overload, a failure must cost far less than a pull.
             static CLASS: PyOnceLock<Py<PyType>> = PyOnceLock::new();
             let class = CLASS.import(py, "mneme.errors", "DeadlineError")?;
             let exception = class.call1((line,))?;
@@ -126,6 +126,16 @@ pub fn with_message(
         Ok(exception)
     };
     made().unwrap_or_else(|failed: PyErr| failed)
+}
+
+/// Whether a pull has failed for lack of time alone. Such an error has no details and no advice.
+fn is_only_late(error: &ClientError) -> bool {
+    match error {
+        ClientError::Unavailable(all) => {
+            all.faults.iter().all(|own| own.why.is_deadline()) && error.is_deadline()
+        }
+        other => matches!(other, ClientError::Overloaded { .. }),
+    }
 }
 
 /// Returns the class of an error's exception, and adds the error's details to `attributes`.

@@ -17,15 +17,17 @@ use pyo3::{PyTraverseError, PyVisit};
 
 use crate::errors;
 use crate::fork::ProcessLocal;
+use crate::gate::Refusal;
 use crate::keys::Keys;
 use crate::limits::SIGNALS_EVERY;
 use crate::link::Live;
 use crate::loop_pulls::{LoopPull, LoopPulls};
 use crate::notifier::{Notifier, NotifySender};
+use crate::opened::Opened;
 use crate::pulling::Pulls;
 use crate::pulls::Delivery;
 use crate::resume::Origin;
-use crate::table::{Opened, Pushed};
+use crate::table::Pushed;
 use crate::termination::{self, Postponed};
 
 /// A background push. It owns copies of the caller's arrays, so the caller may change them.
@@ -182,20 +184,24 @@ struct Progress {
     /// `None` after the outcome was taken, or if the call was cancelled.
     outcome: Option<Outcome>,
     waiters: Vec<(NotifySender, u64)>,
-    /// Whether a thread has waited on `State::ended`. Notifying it takes a system call.
-    has_sleepers: bool,
+    /// The threads that wait on `State::ended`. Notifying them takes a system call.
+    sleepers: usize,
 }
 
 impl State {
-    fn end(&self, outcome: Option<Outcome>) {
+    fn end(&self, mut outcome: Option<Outcome>) {
         let mut progress = lock(&self.progress);
         if !progress.ended {
+            let is_awaited = progress.sleepers > 0 || !progress.waiters.is_empty();
+            if !is_awaited && let Some(Outcome::Pulled(pulls)) = &mut outcome {
+                pulls.admitted = None;
+            }
             progress.ended = true;
             progress.outcome = outcome;
             for (sender, token) in progress.waiters.drain(..) {
                 sender.notify(token);
             }
-            if progress.has_sleepers {
+            if progress.sleepers > 0 {
                 // A waiter that is woken under the lock would have to sleep again.
                 drop(progress);
                 self.ended.notify_all();
@@ -234,6 +240,7 @@ struct Running {
 #[derive(Debug)]
 enum Kind {
     Pull(Delivery),
+    Refused(Refusal),
     Push(Origin),
 }
 
@@ -269,17 +276,17 @@ impl Job {
         })
     }
 
-    /// A pull that has ended before it needed a job.
-    pub fn of_ended(pulls: Pulls, delivery: Delivery) -> Self {
+    /// A pull that the gate has refused.
+    pub fn refused(refusal: Refusal) -> Self {
         let state = Arc::<State>::default();
-        state.end(Some(Outcome::Pulled(pulls)));
+        state.end(None);
         Self {
             own: ProcessLocal::new(Running {
                 state,
                 abort: AbortHandle::new_pair().0,
                 on_loop: None,
             }),
-            kind: Kind::Pull(delivery),
+            kind: Kind::Refused(refusal),
             bytes: 0,
         }
     }
@@ -301,8 +308,15 @@ impl Job {
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         match &self.kind {
             Kind::Pull(delivery) => delivery.traverse(&visit),
+            Kind::Refused(refusal) => refusal.traverse(&visit),
             Kind::Push(_) => Ok(()),
         }
+    }
+
+    /// Whether an overload has refused the call. `take` then raises a new exception each time.
+    #[getter]
+    const fn is_refused(&self) -> bool {
+        matches!(self.kind, Kind::Refused(_))
     }
 
     /// Whether the call has ended.
@@ -331,10 +345,12 @@ impl Job {
             });
             let ended = py.detach(|| {
                 let mut progress = lock(&state.progress);
-                progress.has_sleepers = true;
+                progress.sleepers += 1;
                 let wait = left.min(SIGNALS_EVERY);
                 let waited = state.ended.wait_timeout_while(progress, wait, |p| !p.ended);
-                waited.unwrap_or_else(PoisonError::into_inner).0.ended
+                let (mut progress, _) = waited.unwrap_or_else(PoisonError::into_inner);
+                progress.sleepers -= 1;
+                progress.ended
             });
             if ended || left.is_zero() {
                 return Ok(ended);
@@ -380,6 +396,7 @@ impl Job {
                 let report = pushed.map_err(|error| origin.exception(py, &error))?;
                 return Ok(Pushed::from(report).into_pyobject(py)?.into_any());
             }
+            (Kind::Refused(refusal), _) => return Err(refusal.exception(py)),
             (Kind::Pull(to), _) => to.table(py),
             (Kind::Push(origin), _) => origin.table.clone(),
         };

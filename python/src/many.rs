@@ -14,7 +14,8 @@ use crate::keys::Keys;
 use crate::link::Link;
 use crate::log::detached;
 use crate::names::{Target, open_now};
-use crate::table::{Opened, Pushed, Table, deadline_of, push_mode, push_settings};
+use crate::opened::Opened;
+use crate::table::{Pushed, Table, deadline_of, push_mode, push_settings};
 
 type Any<'py> = Bound<'py, PyAny>;
 

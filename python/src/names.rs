@@ -20,7 +20,8 @@ use crate::jobs::spawner;
 use crate::limits::NAMES_KEPT;
 use crate::link::{Link, Live};
 use crate::log::detached;
-use crate::table::{Opened, Table};
+use crate::opened::Opened;
+use crate::table::Table;
 
 /// A table that a job is opening. All calls that name it wait for this job. It outlasts their
 /// deadlines, so that a slow catalogue fails only the first calls.

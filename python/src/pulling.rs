@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::{join, join_all};
 use mneme_client::{
-    ClientError, PullOptions, Refusal, RowBuffer, Status, Table, TableId, TablePull, admit,
-    blocking, pull_many, pull_many_into,
+    ClientError, PullOptions, Refusal, RowBuffer, Status, TableId, TablePull, blocking, pull_many,
+    pull_many_into,
 };
 use tokio::time::timeout_at;
 use zerocopy::FromBytes;
 
+use crate::gate::Admitted;
 use crate::keys::{KeyRange, ManyKeys};
 use crate::limits::RECHECK_WITHIN;
 use crate::names::Opening;
@@ -29,6 +30,8 @@ pub struct Pulls {
     pub rows: Vec<u8>,
     /// Whether the caller gets the statuses.
     pub with_status: bool,
+    /// `None` if nobody was waiting when the pulls ended. The caller then takes them when it likes.
+    pub admitted: Option<Admitted>,
 }
 
 /// Where a part's rows are, as they are stored.
@@ -107,36 +110,6 @@ impl Pulls {
             matches!(part.rows, Rows::Shared(_)) && !part.keys.may_push(&part.options)
         };
         self.parts.iter().all(is_plain)
-    }
-
-    /// Asks the gate, so that a refused call needs no job. Returns whether it is refused.
-    pub fn refuse_in_overload(&mut self) -> bool {
-        let asked = self.parts.iter().map(|part| {
-            let table = part.table.as_deref().filter(|_| part.outcome.is_none())?;
-            Some((table.as_async(), self.keys.lend(&part.keys), &part.options))
-        });
-        let is_shedding = |own: Option<(&Table, _, _)>| own.is_some_and(|own| own.0.is_shedding());
-        if !asked.clone().all(is_shedding) {
-            return false;
-        }
-        let Err(call) = admit(asked.flatten()) else {
-            return false;
-        };
-        let error = Arc::new(ClientError::from(call));
-        (self.parts.iter_mut()).for_each(|part| part.outcome = Some(Err(Arc::clone(&error))));
-        true
-    }
-
-    /// The error of all parts, if an overload has refused them.
-    pub fn refusal(&self) -> Option<&ClientError> {
-        let errors = self.parts.iter().map(|part| {
-            let error = &**part.outcome.as_ref()?.as_ref().err()?;
-            matches!(error, ClientError::Overloaded { .. }).then_some(error)
-        });
-        errors
-            .clone()
-            .all(|own| own.is_some())
-            .then(|| errors.flatten().next())?
     }
 
     /// Gives each part its outcome. Open tables share frames, and do not wait for the others.

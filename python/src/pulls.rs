@@ -7,13 +7,14 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mneme_client::{ClientError, KeyType, PullOptions, TablePull, admit};
+use mneme_client::{ClientError, KeyType, PullOptions, TablePull};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
-use pyo3::{IntoPyObjectExt, PyTraverseError, PyVisit, intern};
+use pyo3::{IntoPyObjectExt, PyTraverseError, PyVisit};
 
 use crate::arrays::{Plain, Shape, check_disjoint, status_array};
+use crate::gate::{self, Admitted, Decision};
 use crate::jobs::Job;
 use crate::key_reader::append_keys;
 use crate::keys::{KeyRange, Keys, ManyKeys};
@@ -22,8 +23,9 @@ use crate::link::{Link, Live};
 use crate::log::detached;
 use crate::loop_pulls::LoopPulls;
 use crate::names::{Named, Target};
+use crate::opened::Opened;
 use crate::pulling::{Lookup, Part, Pulls, Rows, is_gone, may_be_outdated};
-use crate::table::{Opened, deadline_of, pull_options};
+use crate::table::pull_options;
 use crate::{callbacks, errors};
 
 type Any<'py> = Bound<'py, PyAny>;
@@ -137,14 +139,36 @@ pub fn pull_many<'py>(
     offsets: Option<Vec<Option<Any<'py>>>>,
 ) -> PyResult<Any<'py>> {
     let py = link.py();
-    let began = Instant::now();
     let arguments = Arguments::new(keys, outs, missing, deadline, offsets)?;
-    if pull_open(py, link.get(), &arguments, deadline.is_some())? {
+    let live = match deadline {
+        Some(_) => link.get().live_at_once(py)?,
+        None => link.get().live(py)?,
+    };
+    let admitted = ask(link, &live, arguments.options.deadline, arguments.tables())?;
+    let admitted = admitted.map_err(|own| own.of(keys).exception(py))?;
+    if pull_open(py, (link.get(), &live), &arguments)? {
+        admitted.delivered(live.own(py)?.gate());
         return Ok(arguments.by_table.into_any());
     }
-    let job = begin(link, arguments.tables(), began, deadline, arguments.form())?;
+    let job = begin(link, live, arguments.tables(), admitted, arguments.form())?;
     job.wait(py, None).inspect_err(|_| job.cancel())?;
     job.take(py)
+}
+
+#[inline(always)]
+fn ask<'a, 'py: 'a>(
+    link: &Bound<'py, Link>,
+    live: &Arc<Live>,
+    deadline: Option<Duration>,
+    wanted: impl ExactSizeIterator<Item = Wanted<'a, 'py>>,
+) -> PyResult<Decision> {
+    let tables = wanted.map(|own| (own.target, own.keys, own.options));
+    gate::ask(
+        link.get(),
+        (live, live.own(link.py())?.gate()),
+        deadline,
+        tables,
+    )
 }
 
 /// One table's pull on the caller's thread.
@@ -159,15 +183,10 @@ struct OpenPull<'a, 'py> {
 /// must be opened first, or anew.
 fn pull_open(
     py: Python<'_>,
-    link: &Link,
+    (link, live): (&Link, &Arc<Live>),
     arguments: &Arguments<'_>,
-    has_deadline: bool,
 ) -> PyResult<bool> {
-    let live = if has_deadline {
-        link.live_at_once(py)?
-    } else {
-        link.live(py)?
-    };
+    let has_deadline = arguments.options.deadline.is_some();
     let is_name = |own: &Wanted<'_, '_>| own.target.is_instance_of::<PyString>();
     let is_outdated =
         |own: &Wanted<'_, '_>, error: &PyErr| is_name(own) && errors::is_bad_argument(py, error);
@@ -176,7 +195,7 @@ fn pull_open(
     let mut all = Vec::with_capacity(tables.len());
     for mut wanted in tables {
         let target = Target::of(&wanted.target)?;
-        let opened = match (target.open(py, link, &live)?, target) {
+        let opened = match (target.open(py, link, live)?, target) {
             (Some(opened), _) => opened,
             (None, Target::Handle(table)) if !has_deadline => table.opened(py)?,
             (None, _) => return Ok(false),
@@ -197,15 +216,6 @@ fn pull_open(
             keys,
             shape,
         });
-    }
-    if let Some(first) = all.first()
-        && first.opened.table(py)?.as_async().is_shedding()
-        && let Err(call) = admit(all.iter().filter_map(|own| {
-            let table = own.opened.table(py).ok()?.as_async();
-            Some((table, keys.lend(&own.keys), own.wanted.options))
-        }))
-    {
-        return Err(refused(&arguments.by_table, &first.opened, &call.into()));
     }
     let mut all_rows = Vec::with_capacity(all.len());
     for own in &all {
@@ -266,15 +276,6 @@ fn pull_open(
     Ok(true)
 }
 
-/// The exception of a call that an overload has refused. Those of its other tables are made when
-/// they are read.
-fn refused(by_table: &Bound<'_, PyDict>, first: &Opened, error: &ClientError) -> PyErr {
-    let py = by_table.py();
-    let exception = errors::of_client(py, Some(&first.rows.table), error);
-    let noted = (exception.value(py)).setattr(intern!(py, "_refused"), by_table.keys());
-    noted.err().unwrap_or(exception)
-}
-
 /// The errors among the results of a call, each with its position.
 fn failures<T>(
     results: impl Iterator<Item = Result<T, impl Into<ClientError>>>,
@@ -299,8 +300,8 @@ pub fn begin_pulls<'py>(
     offsets: Option<Vec<Option<Any<'py>>>>,
 ) -> PyResult<Job> {
     let arguments = Arguments::new(keys, outs, missing, deadline, offsets)?;
-    let form = arguments.form();
-    begin(link, arguments.tables(), Instant::now(), deadline, form)
+    let (deadline, form) = (arguments.options.deadline, arguments.form());
+    ask_and_begin(link, || arguments.tables(), deadline, form)
 }
 
 /// What a job's result is.
@@ -312,24 +313,40 @@ pub enum Form {
     Alone { with_status: bool },
 }
 
-pub fn begin<'a, 'py: 'a>(
+/// Begins a background pull, unless the gate refuses it.
+#[inline(always)]
+pub fn ask_and_begin<'a, 'py: 'a, W: ExactSizeIterator<Item = Wanted<'a, 'py>>>(
     link: &Bound<'py, Link>,
+    wanted: impl Fn() -> W,
+    deadline: Option<Duration>,
+    form: Form,
+) -> PyResult<Job> {
+    let live = link.get().live_at_once(link.py())?;
+    match (ask(link, &live, deadline, wanted())?, form) {
+        (Ok(admitted), form) => begin(link, live, wanted(), admitted, form),
+        (Err(own), Form::ByTable(tables)) => Ok(Job::refused(own.of(tables.bind(link.py())))),
+        (Err(own), Form::Alone { .. }) => Ok(Job::refused(own)),
+    }
+}
+
+fn begin<'a, 'py: 'a>(
+    link: &Bound<'py, Link>,
+    live: Arc<Live>,
     wanted: impl ExactSizeIterator<Item = Wanted<'a, 'py>>,
-    began: Instant,
-    deadline: Option<f64>,
+    admitted: Admitted,
     form: Form,
 ) -> PyResult<Job> {
     let py = link.py();
-    let live = link.get().live_at_once(py)?;
     let client = live.own(py)?.clone();
-    let deadline = deadline_of(py, deadline)?.unwrap_or(client.config().deadline);
-    let until = began + deadline;
+    let deadline = admitted.deadline.unwrap_or(client.config().deadline);
+    let until = admitted.began + deadline;
     let left = until.saturating_duration_since(Instant::now());
     let mut pulls = Pulls {
         parts: Vec::with_capacity(wanted.len()),
         keys: ManyKeys::for_tables(wanted.len()),
         rows: Vec::new(),
         with_status: matches!(form, Form::Alone { with_status: true }),
+        admitted: Some(admitted),
     };
     let mut receivers = Vec::with_capacity(wanted.len());
     let mut outs = Vec::new();
@@ -396,9 +413,6 @@ pub fn begin<'a, 'py: 'a>(
         deadline,
         form,
     };
-    if pulls.refuse_in_overload() {
-        return Ok(Job::of_ended(pulls, delivery));
-    }
     let key_count = pulls.keys.len();
     pulls.rows.resize(shared_bytes, 0);
     let event_loop = if shared_bytes <= LOOP_PULL_BYTES_MAX && pulls.is_plain() {
@@ -484,11 +498,6 @@ impl Delivery {
     }
 
     pub fn deliver<'py>(&self, py: Python<'py>, mut pulls: Pulls) -> PyResult<Any<'py>> {
-        if let (Form::ByTable(by_table), Some(error)) = (&self.form, pulls.refusal())
-            && let Some(first) = self.receivers.first().and_then(|own| own.opened.as_ref())
-        {
-            return Err(refused(by_table.bind(py), first, error));
-        }
         let mut settled = self.settle_all(py, &pulls.parts)?.into_iter();
         let mut failed = Vec::new();
         let mut result = py.None().into_bound(py);
@@ -523,6 +532,9 @@ impl Delivery {
             }
         }
         raise_first(py, failed.into_iter())?;
+        if let Some(call) = pulls.admitted {
+            call.delivered(self.live.own(py)?.gate());
+        }
         match &self.form {
             Form::ByTable(by_table) => Ok(by_table.bind(py).clone().into_any()),
             Form::Alone { .. } => Ok(result),

@@ -1,14 +1,15 @@
 //! A table: pulls and pushes of numpy arrays.
 
 use std::cell::Cell;
+use std::iter::once;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mneme_admin::import::elements;
 use mneme_admin::reports::Settings;
 use mneme_client::{
-    ClientError, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Refusal, RowBuffer,
-    Status, TableId, Values, blocking, large,
+    ClientError, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Refusal, Status,
+    TableId, Values, blocking,
 };
 use mneme_host::sync::lock;
 use mneme_proto::schema::{KeyType, TableKind};
@@ -20,16 +21,16 @@ use crate::arrays::{Plain, Shape, status_array};
 use crate::callbacks;
 use crate::errors;
 use crate::files::{from_json, json};
-use crate::fork::ProcessLocal;
+use crate::gate;
 use crate::jobs::Job;
 use crate::key_reader::{self, read_key};
 use crate::keys::Keys;
-use crate::limits::{COPIED_BYTES_MAX, DEADLINE_MAX_S, KEYS_KEPT};
+use crate::limits::{DEADLINE_MAX_S, KEYS_KEPT};
 use crate::link::{Link, Live};
 use crate::log::detached;
+use crate::opened::Opened;
 use crate::pulls::{self, Form, Wanted};
 use crate::registered::Registration;
-use crate::resume::Origin;
 use crate::rows::{Decoder, RowType};
 use crate::scan::Scan;
 
@@ -73,115 +74,6 @@ pub struct Table {
     /// The last reset that its pushes may follow: see `mneme.Table.fenced`.
     #[pyo3(get, name = "_fence")]
     pub fence: Option<u64>,
-}
-
-/// The table as this process has opened it.
-#[derive(Debug)]
-pub struct Opened {
-    pub live: Arc<Live>,
-    pub id: TableId,
-    table: ProcessLocal<Arc<blocking::Table>>,
-    pub rows: RowType,
-    pub key_type: KeyType,
-}
-
-impl Opened {
-    /// `deadline` includes the time to connect.
-    pub fn new(
-        py: Python<'_>,
-        link: &Link,
-        name: &str,
-        bound: Option<Duration>,
-        deadline: Option<Duration>,
-    ) -> PyResult<Arc<Self>> {
-        let live = match deadline {
-            Some(_) => link.live_at_once(py)?,
-            None => link.live(py)?,
-        };
-        let client = live.own(py)?;
-        let found = detached(py, || {
-            client
-                .table_within(name, deadline)?
-                .with_max_staleness(bound)
-        })?;
-        let table = found.map_err(|error| errors::of_lookup(py, client, Some(name), &error))?;
-        Self::of(py, live, table)
-    }
-
-    pub fn of(py: Python<'_>, live: Arc<Live>, table: blocking::Table) -> PyResult<Arc<Self>> {
-        let rows = RowType::new(py, &table.spec())?;
-        Ok(Arc::new(Self {
-            id: table.id(),
-            key_type: table.spec().key_type,
-            table: ProcessLocal::new(Arc::new(table)),
-            live,
-            rows,
-        }))
-    }
-
-    #[inline(always)]
-    pub fn table(&self, py: Python<'_>) -> PyResult<&blocking::Table> {
-        Ok(self.table.own(py)?)
-    }
-
-    /// The table, for a job.
-    #[inline(always)]
-    pub fn shared_table(&self, py: Python<'_>) -> PyResult<Arc<blocking::Table>> {
-        self.table.own(py).cloned()
-    }
-
-    /// Whether this process can no longer use it, as far as it has heard.
-    pub fn is_gone(&self) -> bool {
-        self.table.get().is_none_or(|table| table.is_gone())
-    }
-
-    /// Puts rows as they are stored into `out`, or into a new array.
-    #[inline(always)]
-    pub fn rows_into<'py>(
-        &self,
-        py: Python<'py>,
-        stored: &[u8],
-        out: Option<&Bound<'py, PyAny>>,
-        keys: &Shape,
-    ) -> PyResult<Plain<'py>> {
-        let mut out = self.rows.out_for(py, out, keys)?;
-        if self.rows.quantized.is_some() || out.bytes().len() != stored.len() {
-            let (spec, to) = (self.table(py)?.spec(), out.floats_mut().unwrap_or_default());
-            py.detach(|| large::widen(&spec, stored, to));
-        } else if stored.len() > COPIED_BYTES_MAX {
-            let to = out.bytes_mut();
-            py.detach(|| large::copy(stored, to));
-        } else {
-            out.bytes_mut().copy_from_slice(stored);
-        }
-        Ok(out)
-    }
-
-    /// As [`Opened::rows_into`]. A large buffer becomes the new array.
-    pub fn rows_of<'py>(
-        &self,
-        py: Python<'py>,
-        stored: RowBuffer,
-        out: Option<&Bound<'py, PyAny>>,
-        keys: &Shape,
-    ) -> PyResult<Plain<'py>> {
-        if stored.len() <= COPIED_BYTES_MAX || out.is_some() || self.rows.quantized.is_some() {
-            return self.rows_into(py, &stored, out, keys);
-        }
-        Plain::over(
-            self.rows.dtype.bind(py),
-            &keys.of_rows(self.rows.dim),
-            stored,
-        )
-    }
-
-    pub fn origin(&self) -> Origin {
-        Origin {
-            live: Arc::downgrade(&self.live),
-            table: self.rows.table.clone(),
-            key_type: self.key_type,
-        }
-    }
 }
 
 /// What a push did.
@@ -461,7 +353,7 @@ impl Table {
     /// Describes the table from cached state, without contacting the cluster.
     fn __repr__(&self) -> String {
         let opened = lock(&self.opened).clone();
-        let own = opened.as_ref().and_then(|opened| opened.table.get());
+        let own = opened.as_ref().and_then(|opened| opened.own_table());
         let rows = own.map_or_else(String::new, |table| {
             let spec = table.spec();
             let kind = match spec.kind {
@@ -559,6 +451,13 @@ impl Table {
         let opened = this.get().opened(py)?;
         let table = opened.table(py)?;
         let options = pull_options(py, missing, deadline)?;
+        let mut admitted = None;
+        if let Some(gate) = table.as_async().gate() {
+            let call = once((this.clone().into_any(), keys.clone(), &options));
+            let link = this.get().link.get();
+            let decision = gate::ask(link, (&opened.live, gate), options.deadline, call)?;
+            admitted = Some((gate, decision.map_err(|own| own.exception(py))?));
+        }
         let mut buffers = BUFFERS.take();
         let shape = buffers.keys.read(keys, opened.key_type)?;
         let mut rows = opened.rows.out_for(py, out, &shape)?;
@@ -574,6 +473,9 @@ impl Table {
             pulled.map(|found| *statuses = found)
         };
         done.map_err(|error| this.get().error(py, &error))?;
+        if let Some((gate, call)) = admitted {
+            call.delivered(gate);
+        }
         let rows = rows.into_array();
         let made_up = default.is_some() || default_rows.is_some();
         let status = if return_status || made_up {
@@ -737,16 +639,18 @@ impl Table {
     ) -> PyResult<Job> {
         let py = this.py();
         let options = pull_options(py, missing, deadline)?;
-        let wanted = std::iter::once(Wanted {
-            target: this.clone().into_any(),
-            keys,
-            out: out.as_ref(),
-            options: &options,
-            offsets: None,
-        });
+        let wanted = || {
+            once(Wanted {
+                target: this.clone().into_any(),
+                keys: keys.clone(),
+                out: out.as_ref(),
+                options: &options,
+                offsets: None,
+            })
+        };
         let form = Form::Alone { with_status };
         let link = this.get().link.bind(py);
-        pulls::begin(link, wanted, Instant::now(), deadline, form)
+        pulls::ask_and_begin(link, wanted, options.deadline, form)
     }
 
     /// The last reset that the client has heard of, and its own last one. It does no I/O.

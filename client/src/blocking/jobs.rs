@@ -110,6 +110,16 @@ impl Table {
     }
 }
 
+impl Client {
+    /// Its gate for overloads. It is for bindings.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn gate(&self) -> crate::Gate<'_> {
+        crate::Gate(self.inner.cluster())
+    }
+}
+
 /// Starts the thread, which ends when the returned queue is dropped.
 fn start(driver: &Arc<Driver>) -> io::Result<UnboundedSender<Job>> {
     let (queue, jobs) = unbounded::<Job>();

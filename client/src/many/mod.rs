@@ -133,6 +133,13 @@ impl<'a, T> TablePull<'a, T> {
         if let Err(call) = Self::admit(&all, &|table| Ok(handle(table)?)) {
             return Vec::from_iter(all.iter().map(|_| Err(call.clone().into())));
         }
+        let size = |own: &Self| Some(handle(own.table).ok()?.puller().bytes_of(own.len()));
+        let bytes = all.iter().filter_map(size).sum();
+        // The last sums are answered last.
+        let mut bags = (all.iter_mut()).filter_map(|own| own.converted.as_mut()?.bags.as_mut());
+        if let Some(last) = bags.rfind(|own| own.is_for_nodes) {
+            last.call_bytes = Some(bytes);
+        }
         let creates = all.iter().any(Self::creates_ids);
         let mut attempts = Attempts::begin(tables.iter().flatten().next());
         loop {

@@ -21,6 +21,8 @@ pub(super) struct Bags {
     bounds: Vec<usize>,
     /// Whether sums from the nodes would save enough bytes.
     pub(super) is_for_nodes: bool,
+    /// The size of the whole call, if the time of these sums stands for that of the call.
+    pub(super) call_bytes: Option<u64>,
     /// The row of each key, if the client adds them up.
     pub(super) rows: Vec<f32>,
 }
@@ -33,6 +35,7 @@ impl Bags {
         Self {
             bounds: [offsets, &[keys]].concat(),
             is_for_nodes: saved >= SUMS_SAVE_BYTES_MIN,
+            call_bytes: None,
             rows: Vec::new(),
         }
     }
@@ -114,7 +117,11 @@ impl Table {
                     Keys::Strings(ids) => with_string_ids(error, ids),
                 });
             }
-            if args.sum_at_nodes(&bags.bounds, out).await.is_some() {
+            if args
+                .sum_at_nodes(&bags.bounds, out, bags.call_bytes)
+                .await
+                .is_some()
+            {
                 return Ok(statuses);
             }
         }

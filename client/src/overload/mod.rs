@@ -6,6 +6,9 @@
 //! that is expected with the calls in flight, times a margin that follows the share of late calls.
 //! Refusals never prolong a period, so each overload has to show itself again.
 
+mod program;
+mod refusals;
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,12 +16,13 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
+pub(crate) use self::program::Program;
+pub(crate) use self::refusals::Refusals;
 use crate::lateness::{SIZES, size_class};
 use crate::limits::{
     ANSWERS_PER_MISS, BUSY_WITH, HOPELESS_WEIGHT, LONE_CALL_STEPS, MARGIN_ANSWERS, MARGIN_MAX,
     MARGIN_WHOLE_MAX, OVERLOAD_OWED, OVERLOAD_PROBED_AFTER, OVERLOAD_WATCHED, PULL_REVIEWED_EVERY,
-    REFUSAL_IS_LONE_AFTER, REFUSALS_PER_YIELD, SHED_PERIOD, STEP_FADES_IN, WEIGHT_BYTES,
-    WEIGHT_PER_PERIOD,
+    SHED_PERIOD, STEP_FADES_IN, WEIGHT_BYTES, WEIGHT_PER_PERIOD,
 };
 use crate::router::NodeRoute;
 
@@ -33,7 +37,7 @@ fn ns(time: Duration) -> u64 {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Demand {
     bytes: u64,
-    within: Duration,
+    pub(crate) within: Duration,
     /// See [`Timeouts::is_shortened`].
     is_shortened: bool,
 }
@@ -87,6 +91,14 @@ pub(crate) struct Ended {
 }
 
 impl Ended {
+    /// `bytes` is its size if it was not counted.
+    #[inline]
+    pub(crate) fn of(call: Option<&InFlight>, bytes: u64, took: Duration) -> Self {
+        let entry = call.map(|own| own.entry);
+        let bytes = entry.map_or(bytes, |own| own.bytes);
+        Self { bytes, entry, took }
+    }
+
     /// For how many calls it counts when a node's late calls are weighed against its timely ones.
     fn weight(self) -> u64 {
         match self.entry {
@@ -270,37 +282,24 @@ fn add_to_mean(mean: &AtomicU64, value: u64) {
     }
 }
 
-/// The calls of one thread that were refused in a row.
-#[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct Refusals {
-    count: u32,
-    /// The timeout of the last, and when it returned.
-    within: Duration,
-    pub(crate) last_ns: u64,
+/// A call that counts as in flight until it is dropped. It is for bindings.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct InFlight {
+    load: Arc<Load>,
+    entry: Entry,
 }
 
-impl Refusals {
-    pub(crate) const NONE: Self = Self {
-        count: 0,
-        within: Duration::ZERO,
-        last_ns: 0,
-    };
+impl InFlight {
+    pub(crate) fn new(load: &Arc<Load>, demand: Demand) -> Self {
+        let (load, entry) = (Arc::clone(load), load.enter(demand));
+        Self { load, entry }
+    }
+}
 
-    /// Adds a refusal, and returns whether the thread should let others run first.
-    ///
-    /// It should if it has slept since the last one, because a wake-up for each request would take
-    /// the core from the calls in flight. So would a loop of retries. But timeouts that grow show
-    /// that it works off its program's queue, which must not be delayed.
-    #[inline]
-    pub(crate) fn after(self, now_ns: u64, within: Duration) -> (Self, bool) {
-        let has_slept = self.last_ns > 0 && now_ns > self.last_ns + ns(REFUSAL_IS_LONE_AFTER);
-        let count = self.count * u32::from(within <= self.within) + 1;
-        let next = Self {
-            count: count % REFUSALS_PER_YIELD,
-            within,
-            last_ns: now_ns,
-        };
-        (next, has_slept || count == REFUSALS_PER_YIELD)
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.load.leave(self.entry);
     }
 }
 
@@ -312,6 +311,7 @@ pub(crate) struct Overloads {
     watched_until_ns: AtomicU64,
     sheds_until_ns: AtomicU64,
     timeouts: Timeouts,
+    pub(crate) program: Program,
     pub(crate) shedding: ArcSwap<Vec<(Arc<NodeRoute>, Arc<Load>)>>,
 }
 

@@ -390,3 +390,24 @@ fn a_size_that_is_always_refused_is_tried_again_while_others_keep_the_node_busy(
     });
     assert!(answers.is_some_and(|count| count > 100), "{answers:?}");
 }
+
+/// Gives a program the rows of so many calls at once, each `took_ms` after its beginning.
+fn deliver(program: &Program, count: usize, took_ms: u64) {
+    let is_watched = program.watched_at(|| START).is_some();
+    let enter = |_| is_watched.then(|| InFlight::new(&program.load, HURRIED));
+    for call in Vec::from_iter((0..count).map(enter)) {
+        let ended = Ended::of(call.as_ref(), 0, Duration::from_millis(took_ms));
+        program.delivered(ended, HURRIED.within, || START);
+    }
+}
+
+#[test]
+fn a_program_is_shed_only_if_its_calls_delay_each_other_and_can_be_timely() {
+    for (was_timely, at_once, sheds) in [(true, 8, true), (false, 8, false), (true, 1, false)] {
+        let program = Program::default();
+        deliver(&program, was_timely.into(), 1);
+        (0..200).for_each(|_| deliver(&program, at_once, 20));
+        assert_eq!(program.load.is_full(START, HURRIED), sheds);
+        assert_eq!(program.load.in_flight.load(Relaxed), 0);
+    }
+}

@@ -5,12 +5,13 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Buf;
 use futures::future::try_join_all;
 use mneme_host::clock;
-use mneme_proto::frame::{FrameKind, Status};
+use mneme_proto::frame::{FrameKind, Missing, Status};
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::sums::FIRST;
 use zerocopy::IntoBytes;
@@ -19,7 +20,9 @@ use super::PullArgs;
 use super::plan::{FramePlan, Plan};
 use super::reused::Pooled;
 use super::scatter::head_bytes;
+use crate::clock::now_ns;
 use crate::limits::SUMMED_FRAME_BYTES;
+use crate::overload::{Ended, InFlight};
 use crate::paths::frames::exchange::Exchange;
 use crate::paths::frames::message::{Exchanged, Outgoing};
 use crate::paths::frames::sending::Sending;
@@ -37,7 +40,14 @@ struct Request {
 impl PullArgs<'_> {
     /// Has the nodes add up the rows of each bag. `bounds` has the position at which each begins,
     /// and then the end of the last. Returns `None` if the caller must pull the rows instead.
-    pub(crate) async fn sum_at_nodes(&mut self, bounds: &[usize], out: &mut [f32]) -> Option<()> {
+    ///
+    /// With `call_bytes`, the nodes' loads count it as a whole call of that size.
+    pub(crate) async fn sum_at_nodes(
+        &mut self,
+        bounds: &[usize],
+        out: &mut [f32],
+        call_bytes: Option<u64>,
+    ) -> Option<()> {
         let (router, begun) = (self.puller.map.router().clone(), clock::now());
         let routes = self.options.routes(&router);
         let is_in_place = router.is_all_near && !router.is_on_disk && self.may_read_in_place();
@@ -47,6 +57,9 @@ impl PullArgs<'_> {
         let dim = router.spec.schema.dim() as usize;
         let widest = self.options.row_bytes(&router).max(dim * size_of::<f32>());
         let ids_max = (SUMMED_FRAME_BYTES / widest).min(FRAME_KEYS_MAX as usize);
+        // Pulls that wait for a disk or a log do not show the load.
+        let shows_load = !routes.is_on_disk && self.options.missing != Missing::Init;
+        let timed = call_bytes.filter(|_| shows_load).map(|own| (own, begun));
         out.fill(0.0);
         // Frames have whole bags, so the sum of a bag does not depend on the other bags.
         let mut first = 0;
@@ -60,7 +73,9 @@ impl PullArgs<'_> {
             if routes.reads_any_copy() {
                 until = until.min(sent_at + self.puller.latencies.late_after(bytes, self.within));
             }
-            let asking = requests.iter().map(|own| self.ask(routes, own, until));
+            let asking = requests
+                .iter()
+                .map(|own| self.ask(routes, own, until, timed));
             let answers = try_join_all(asking).await;
             if answers.is_ok() || clock::now() >= until {
                 self.puller.latencies.record(bytes, clock::since(sent_at));
@@ -132,19 +147,44 @@ impl PullArgs<'_> {
         Some((plan.cuts.iter().zip(sums).map(request).collect(), slots))
     }
 
-    async fn ask(&self, routes: &Router, of: &Request, until: Instant) -> Result<impl Buf, ()> {
+    /// `timed` has the size and the beginning of the call that the node's load counts.
+    async fn ask(
+        &self,
+        routes: &Router,
+        of: &Request,
+        until: Instant,
+        timed: Option<(u64, Instant)>,
+    ) -> Result<impl Buf, ()> {
         let route = routes.nodes.get(of.cut.node as usize);
         let route = route.filter(|route| !route.dead).ok_or(())?;
-        let to = self.puller.cluster.nodes.to(route);
+        let cluster = &self.puller.cluster;
+        let (to, overloads) = (cluster.nodes.to(route), &cluster.overloads);
+        let in_flight = timed
+            .filter(|_| overloads.begin_call(self.within, now_ns))
+            .map(|(bytes, _)| InFlight::new(&to.load, overloads.demand(bytes, self.within)));
+        let answers = to.quic.answers.load(Ordering::Relaxed);
         let asking = async {
             let exchange = Exchange::new(&to, self.options.path, of.frame.clone(), until);
             Sending::begin(exchange).outcome().await
         };
         let map: &Arc<_> = &self.puller.map;
-        match map.while_routed(routes, &of.shards, asking).await {
+        let answer = match map.while_routed(routes, &of.shards, asking).await {
             Ok(Exchanged::Answered(body)) => Ok(body),
             _ => Err(()),
+        };
+        if let Some((bytes, begun)) = timed {
+            // The sums get only half of the call's time, so they count double.
+            let took = clock::since(begun);
+            let call = Ended::of(in_flight.as_ref(), bytes, 2 * took);
+            if call.took >= self.within && cluster.sheds_load {
+                let has_answered = to.quic.answers.load(Ordering::Relaxed) != answers;
+                let is_answering = has_answered || to.has_drained(took, now_ns());
+                overloads.missed((&to.route, &to.load), now_ns(), call, is_answering);
+            } else if answer.is_ok() && in_flight.is_some() {
+                to.load.answered(now_ns(), call);
+            }
         }
+        answer
     }
 }
 

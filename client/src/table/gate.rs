@@ -13,15 +13,38 @@ use mneme_proto::string_ids::string_key;
 use super::Table;
 use crate::call_log::CallEvent;
 use crate::clock::now_ns;
+use crate::cluster::ClusterLinks;
 use crate::error::ClientError;
 use crate::options::{Keys, PullOptions};
-use crate::overload::Refusals;
+use crate::overload::{Demand, Ended, InFlight, Refusals};
 use crate::router::NodeRoute;
 
 thread_local!(static REFUSALS: Cell<Refusals> = const { Cell::new(Refusals::NONE) });
 
 /// One table's part of a call.
-type Asked<'a> = (&'a Table, Keys<'a>, &'a PullOptions);
+type Asked<'a, K> = (&'a Table, K, &'a PullOptions);
+
+/// The keys of one table, which a binding need not have read yet.
+#[doc(hidden)]
+pub trait AskedKeys: Copy {
+    /// Their number.
+    fn count(self) -> usize;
+
+    /// Gives them to `find`. `None` if they cannot be read.
+    fn search<T>(self, find: impl FnOnce(Keys<'_>) -> Option<T>) -> Option<T>;
+}
+
+impl AskedKeys for Keys<'_> {
+    #[inline(always)]
+    fn count(self) -> usize {
+        self.len()
+    }
+
+    #[inline(always)]
+    fn search<T>(self, find: impl FnOnce(Keys<'_>) -> Option<T>) -> Option<T> {
+        find(self)
+    }
+}
 
 /// A call that was refused. It is for bindings.
 #[doc(hidden)]
@@ -44,6 +67,59 @@ impl Table {
     pub fn is_shedding(&self) -> bool {
         self.cluster().overloads.may_shed()
     }
+
+    /// The gate of its client, unless its rows are read in place. It is for bindings.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn gate(&self) -> Option<Gate<'_>> {
+        (!self.puller().mapped.was_mapped()).then(|| Gate(self.cluster()))
+    }
+}
+
+/// For a binding whose callers wait for their turn to take a result. It also refuses calls for
+/// which the [program](crate::overload::Program) has no room.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub struct Gate<'a>(pub(crate) &'a ClusterLinks);
+
+impl Gate<'_> {
+    /// Whether [`Gate::admit`] has to be asked.
+    #[inline]
+    #[must_use]
+    pub fn is_needed(self) -> bool {
+        self.0.overloads.may_shed() || self.0.overloads.program.may_be_watched()
+    }
+
+    /// Like [`admit`]. The result is for [`Gate::delivered`].
+    ///
+    /// # Errors
+    /// Those of [`admit`], or the program has no room for the call.
+    pub fn admit<'a, K: AskedKeys>(
+        self,
+        pulls: impl Iterator<Item = Asked<'a, K>> + Clone,
+    ) -> Result<Option<InFlight>, Refused> {
+        let program = &self.0.overloads.program;
+        let Some(now_ns) = program.watched_at(now_ns) else {
+            return admit_keys(pulls).map(|()| None);
+        };
+        let refusals = REFUSALS.take();
+        let Some(demand) = demand_of(self.0, pulls.clone()) else {
+            return Ok(None);
+        };
+        let is_behind = program.load.is_full(now_ns, demand);
+        decide(self.0, pulls, (now_ns, demand, is_behind), refusals)?;
+        Ok(Some(InFlight::new(&program.load, demand)))
+    }
+
+    /// Records that the caller has all rows of a call, `took` after its beginning.
+    #[inline]
+    pub fn delivered(self, call: Option<InFlight>, took: Duration, deadline: Option<Duration>) {
+        if self.0.sheds_load {
+            let within = deadline.unwrap_or(self.0.config.deadline);
+            (self.0.overloads.program).delivered(Ended::of(call.as_ref(), 0, took), within, now_ns);
+        }
+    }
 }
 
 /// Decides whether a call is sent, and counts it as failed if it is not. Every pull asks this. A
@@ -52,18 +128,33 @@ impl Table {
 /// # Errors
 /// All copies of one of the call's shards are at nodes that have no room for it.
 #[doc(hidden)]
+#[inline(always)]
+pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a, Keys<'a>>> + Clone) -> Result<(), Refused> {
+    admit_keys(pulls)
+}
+
 #[inline(never)]
-pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), Refused> {
+fn admit_keys<'a, K: AskedKeys>(
+    pulls: impl Iterator<Item = Asked<'a, K>> + Clone,
+) -> Result<(), Refused> {
     let refusals = REFUSALS.take();
-    let Some((first, ..)) = pulls.clone().next() else {
-        return Ok(());
-    };
-    let cluster = first.cluster();
-    let Some(now_ns) = cluster.overloads.sheds_at(now_ns) else {
-        return Ok(());
-    };
+    if let Some(cluster) = pulls.clone().next().map(|(first, ..)| first.cluster())
+        && let Some(now_ns) = cluster.overloads.sheds_at(now_ns)
+        && let Some(demand) = demand_of(cluster, pulls.clone())
+    {
+        return decide(cluster, pulls, (now_ns, demand, false), refusals);
+    }
+    Ok(())
+}
+
+/// `None` for a call that is never refused.
+#[inline(always)]
+fn demand_of<'a, K: AskedKeys>(
+    cluster: &ClusterLinks,
+    pulls: impl Iterator<Item = Asked<'a, K>>,
+) -> Option<Demand> {
     let (mut bytes, mut within, mut known) = (0, Duration::MAX, std::ptr::null());
-    for (table, keys, options) in pulls.clone() {
+    for (table, keys, options) in pulls {
         // The tables of a call usually share their options.
         if std::mem::replace(&mut known, options) != options {
             within = within.min(options.deadline.unwrap_or(cluster.config.deadline));
@@ -73,33 +164,43 @@ pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), R
             || puller.mapped.was_mapped() && table.frame_options(options).may_be_in_place()
             || !std::ptr::eq(&*puller.cluster, cluster)
         {
-            return Ok(());
+            return None;
         }
-        bytes += puller.bytes_of(keys.len());
+        bytes += puller.bytes_of(keys.count());
     }
-    let demand = cluster.overloads.demand(bytes, within);
+    Some(cluster.overloads.demand(bytes, within))
+}
+
+/// With `is_behind`, the program has no room for the call, whichever node it needs.
+#[inline(always)]
+fn decide<'a, K: AskedKeys>(
+    cluster: &ClusterLinks,
+    pulls: impl Iterator<Item = Asked<'a, K>> + Clone,
+    (now_ns, demand, is_behind): (u64, Demand, bool),
+    refusals: Refusals,
+) -> Result<(), Refused> {
     let shedding = cluster.overloads.shedding.load();
     let is_full = |node: &NodeRoute| {
         let own = shedding.iter().find(|(own, _)| own.is_process_of(node));
-        own.is_some_and(|(_, load)| load.is_full(now_ns, demand))
+        is_behind || own.is_some_and(|(_, load)| load.is_full(now_ns, demand))
     };
-    if !shedding.iter().any(|(node, _)| is_full(node)) {
+    if !is_behind && !shedding.iter().any(|(node, _)| is_full(node)) {
         return Ok(());
     }
     let Some(node) = pulls.clone().find_map(|own| full_node(own, &is_full)) else {
         return Ok(());
     };
-    let counts = (pulls.clone()).map(|(table, keys, _)| (&table.puller().counts, keys.len()));
-    (cluster.joint_counts).count(counts, Duration::ZERO, [false, true]);
+    let counts = (pulls.clone()).map(|(table, keys, _)| (&table.puller().counts, keys.count()));
+    (cluster.joint_counts).count(counts.clone(), None, [false, true]);
     cluster.calls.log_quick("pull", || CallEvent {
-        table: first.puller().counts.name.clone(),
-        tables: pulls.clone().count(),
-        keys: pulls.clone().map(|(_, keys, _)| keys.len()).sum(),
+        table: (counts.clone().take(1).map(|(own, _)| &*own.name)).collect(),
+        tables: counts.clone().count(),
+        keys: counts.clone().map(|(_, keys)| keys).sum(),
         error: Some("Overloaded".into()),
         node: Some((cluster.nodes.to(&node), Duration::ZERO)),
         ..CallEvent::default()
     });
-    let (mut refusals, yields) = refusals.after(now_ns, within);
+    let (mut refusals, yields) = refusals.after(now_ns, demand.within);
     if yields {
         std::thread::yield_now();
         refusals.last_ns = crate::clock::now_ns();
@@ -111,7 +212,7 @@ pub fn admit<'a>(pulls: impl Iterator<Item = Asked<'a>> + Clone) -> Result<(), R
 
 /// A full node that a table's pull cannot do without.
 fn full_node(
-    (table, keys, options): Asked<'_>,
+    (table, keys, options): Asked<'_, impl AskedKeys>,
     is_full: &dyn Fn(&NodeRoute) -> bool,
 ) -> Option<Arc<NodeRoute>> {
     let (puller, options) = (table.puller(), table.frame_options(options));
@@ -123,7 +224,7 @@ fn full_node(
     }
     let is_full = |at: &u32| is_full(&routes.nodes[*at as usize]);
     let mut nodes = 0..routes.nodes.len() as u32;
-    if keys.len() > nodes.len() && !nodes.any(|at| is_full(&at)) {
+    if keys.count() > nodes.len() && !nodes.any(|at| is_full(&at)) {
         return None;
     }
     let needed_node = |key: u64| {
@@ -134,9 +235,9 @@ fn full_node(
             .filter(is_full)
             .filter(is_needed)
     };
-    let at = match keys {
+    let at = keys.search(|keys| match keys {
         Keys::Numbers(keys) => keys.iter().copied().find_map(needed_node),
         Keys::Strings(ids) => ids.iter().map(|id| string_key(id)).find_map(needed_node),
-    };
+    });
     Some(Arc::clone(&routes.nodes[at? as usize]))
 }

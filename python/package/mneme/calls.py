@@ -111,8 +111,13 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
             self._job.cancel()
 
     def __await__(self) -> Generator[Any, Any, T]:
+        job: Any = self._job
+        if job.is_refused:
+            # A turn of the loop costs more than a refusal, but a loop of retries must not block it.
+            if _is_refused_again():
+                yield
+            job.take()
         try:
-            job: Any = self._job
             if type(job) is DeferredJob:
                 job = yield from job.begun().__await__()
             if job is not None:
@@ -164,6 +169,13 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
         if self._steps is not None:
             self._steps.close()
             self._give_up()
+
+
+def _is_refused_again() -> bool:
+    """Whether the last refusal was one of the running task too."""
+    global _refused_task
+    before, _refused_task = _refused_task, id(asyncio.current_task())
+    return before == _refused_task
 
 
 def outcome(call: Call[Any]) -> Any:
@@ -341,6 +353,7 @@ class _Loop:
 
 
 _tokens = itertools.count()
+_refused_task = 0
 #: By the `id` of their event loops.
 _loops: dict[int, weakref.ref[_Loop]] = {}
 # A forked child has event loops of its own.

@@ -79,6 +79,8 @@ class DeferredCall:
 class DeferredJob:
     """Stands for the job of one push of a deferred call."""
 
+    is_refused = False
+
     def __init__(self, call: DeferredCall, at: int) -> None:
         self._call, self._at, self._table = call, at, name(call.pushes[at][0])
         self.bytes = _bytes(call.pushes[at][1:3])

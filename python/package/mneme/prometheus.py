@@ -146,7 +146,7 @@ class Collector:
         for key, about in _OF_CALLS.items():
             samples: Any = ((series, own[key]) for series, own in sums.items())
             yield self._family(CounterMetricFamily, key, about, labels, samples)
-        bounds = {str(bound / 1e9): bound for bound in _BOUNDS_NS} | {"+Inf": "calls"}
+        bounds = {str(bound / 1e9): bound for bound in _BOUNDS_NS} | {"+Inf": "timed"}
         samples = (
             (series, [(bound, own[key]) for bound, key in bounds.items()], own["seconds"])
             for series, own in sums.items()
@@ -183,6 +183,7 @@ class Collector:
 def _counts(calls: Mapping[str, Any]) -> collections.Counter[Any]:
     """The numbers that add up, with the calls up to each bound."""
     latencies = calls["latencies_ns"]
-    counts: dict[Any, Any] = {key: calls[key] for key in (*_OF_CALLS, "calls", "seconds")}
+    counts: dict[Any, Any] = {key: calls[key] for key in (*_OF_CALLS, "seconds")}
+    counts["timed"] = sum(n for _, n in latencies)
     counts |= {bound: sum(n for end, n in latencies if end <= bound) for bound in _BOUNDS_NS}
     return collections.Counter(counts)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import gc
 import pickle
 import time
 
@@ -97,3 +99,96 @@ def test_a_pull_that_may_create_string_ids_is_never_refused(client, name):
         with pytest.raises(mneme.DeadlineError) as raised:
             ids.pull(["new"], missing="init", deadline=HOPELESS)
         assert "is overloaded" not in str(raised.value)
+
+
+def hold_the_interpreter(until):
+    while time.monotonic() < until:
+        pass
+
+
+def test_calls_are_refused_if_their_rows_wait_too_long_for_the_event_loop(tables):
+    async def pull():
+        await tables[0].pull_async([1], deadline=0.1)
+
+    async def overload():
+        await tables[0].pull_async([1])
+        for _ in range(10):
+            tasks = [asyncio.create_task(pull()) for _ in range(50)]
+            await asyncio.sleep(0)
+            hold_the_interpreter(time.monotonic() + 0.12)
+            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+            if any("is overloaded" in str(own) for own in outcomes):
+                return True
+        return False
+
+    assert asyncio.run(overload())
+
+
+def test_rows_that_are_taken_long_after_they_came_cause_no_refusal(tables):
+    tables[0].pull([1])
+    for _ in range(3):
+        calls = [tables[0].pull_async([1], deadline=0.5) for _ in range(100)]
+        until = time.monotonic() + 0.5
+        while not all(call.done() for call in calls):
+            pass
+        hold_the_interpreter(until)
+        for call in calls:
+            try:
+                call.result()
+            except mneme.DeadlineError as error:
+                assert "is overloaded" not in str(error)
+
+
+def refused_call(table):
+    """A background pull that was refused when it began."""
+    calls = []
+
+    def call(deadline):
+        calls.append(table.pull_async([1], deadline=deadline))
+        return calls[-1].result()
+
+    while not (calls and calls[-1]._job.is_refused):
+        refusal(call)
+    return calls[-1]
+
+
+def test_awaiting_a_refusal_needs_no_collection_and_its_retries_let_other_tasks_run(tables):
+    refused, turns = refused_call(tables[0]), []
+
+    async def retry():
+        asyncio.get_running_loop().call_soon(turns.append, 1)
+        gc.collect()
+        for _ in range(3):
+            with contextlib.suppress(mneme.DeadlineError):
+                await refused
+                pytest.fail("the call has rows")
+        return gc.collect(), list(turns)
+
+    assert asyncio.run(retry()) == (0, [1])
+
+
+def test_a_late_call_does_not_search_its_errors_for_advice(client, tables, monkeypatch):
+    """That took far longer than the call, so late calls made the next ones late."""
+    client.pull_many(dict.fromkeys(tables, (1,)))
+    monkeypatch.setattr(mneme.words, "in_python", lambda line: pytest.fail(line))
+    with pytest.raises(mneme.DeadlineError) as raised:
+        client.pull_many(dict.fromkeys(tables, (1,)), deadline=HOPELESS)
+    assert [own.table for own in raised.value.others] == [own.name for own in tables[1:]]
+
+
+def test_a_refused_call_has_no_latency(client, tables):
+    refusal(lambda deadline: tables[0].pull([1], deadline=deadline))
+    pulls = client.stats()["tables"][tables[0].name]["pulls"]
+    assert pulls["calls"] == sum(count for _, count in pulls["latencies_ns"]) + 1
+
+
+@pytest.mark.parametrize("keys", [lambda: iter([1]), lambda: [[1], [2]], lambda: range(2)])
+def test_the_gate_leaves_all_forms_of_keys_to_the_pull(client, tables, keys):
+    refusal(lambda deadline: tables[0].pull([1], deadline=deadline))
+    wanted = len(list(keys()))
+    assert len(tables[0].pull(keys())) == wanted
+    assert len(client.pull_many({tables[0]: keys()})[tables[0]]) == wanted
+    with pytest.raises(TypeError, match="keys are int"):
+        tables[0].pull(1, deadline=HOPELESS)
+    with pytest.raises(TypeError):
+        tables[0].pull(["a"], deadline=HOPELESS)

@@ -23,7 +23,8 @@ use crate::clock::now_ns;
 use crate::error::ClientError;
 use crate::lateness::Strikes;
 use crate::limits::{
-    COALESCED_FRAME, TCP_HEDGED_AFTER, TCP_HEDGED_TIMES_USUAL, TCP_LATE_ANSWER_TRUSTED,
+    COALESCED_FRAME, OVERLOAD_PROBED_AFTER, TCP_HEDGED_AFTER, TCP_HEDGED_TIMES_USUAL,
+    TCP_LATE_ANSWER_TRUSTED,
 };
 use crate::options::{PathChoice, Transport};
 use crate::overload::Load;
@@ -95,6 +96,13 @@ impl NodeCounts {
 }
 
 impl NodeLink {
+    /// Whether a late answer has come near the end of a request that has `waited`. If all calls are
+    /// late, nothing else shows that the node answers.
+    pub(crate) fn has_drained(&self, waited: Duration, now_ns: u64) -> bool {
+        let lately = (waited / 2).max(OVERLOAD_PROBED_AFTER);
+        self.quic.drained_ns() + lately.as_nanos() as u64 > now_ns
+    }
+
     /// How long a frame over TCP that has the time `left` may take before it is repeated over QUIC.
     pub(super) fn tcp_hedge_delay(
         &self,

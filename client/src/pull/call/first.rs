@@ -235,7 +235,7 @@ impl Call<'_, '_> {
         let due = due.map(|own| (&own.args.puller.counts, own.args.keys.len()));
         let is_own = |slot: &Slot<'_>| std::ptr::eq(&*slot.args.puller.cluster, cluster);
         if self.tables.len() > 1 && self.tables.iter().all(is_own) {
-            cluster.joint_counts.count(due, took, [has_failed; 2]);
+            cluster.joint_counts.count(due, Some(took), [has_failed; 2]);
         } else {
             for (counts, keys) in due {
                 counts.pulls.count(keys, took);

@@ -8,7 +8,6 @@ use mneme_proto::frame::Missing;
 use super::Call;
 use super::requests::{Item, Items, Node, Request};
 use crate::clock::now_ns;
-use crate::limits::OVERLOAD_PROBED_AFTER;
 use crate::overload::Ended;
 
 impl Node {
@@ -88,9 +87,7 @@ impl Call<'_, '_> {
         if !waited.is_zero() {
             to.tcp.missed_ns.store(now_ns, Ordering::Relaxed);
         }
-        // If all calls are late, the node's answers are only seen when they are discarded.
-        let lately = (waited / 2).max(OVERLOAD_PROBED_AFTER).as_nanos() as u64;
-        let is_answering = has_answered || to.quic.drained_ns() + lately > now_ns;
+        let is_answering = has_answered || to.has_drained(waited, now_ns);
         // The answer would have taken longer, which is all that is known of it.
         let took = (now - self.begun) * 3 / 2;
         self.note_miss(request.node, &request.items, is_answering, took);

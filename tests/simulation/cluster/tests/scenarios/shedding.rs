@@ -185,3 +185,99 @@ fn pulls_that_create_rows_are_not_shed_and_cause_no_shedding() {
         assert!(whole > STEPS / 2 && creating == 0, "{whole}, {creating}");
     });
 }
+
+async fn wide_table(scene: &Scene, dim: u32) -> Table {
+    let mut spec = spec("wide");
+    spec.schema = RowSchema::single(Dtype::F32, dim);
+    let created = (scene.client).create_table_with(spec, CreateOptions::default());
+    created.await.unwrap()
+}
+
+/// Makes a call and a patient one in each of so many steps. Returns how many of the former have
+/// failed at once.
+async fn shed_alone(steps: u64, call: impl AsyncFn(Duration) -> Result<(), ClientError>) -> usize {
+    let step = async |number| {
+        sleep(Duration::from_millis(4 * number)).await;
+        futures::future::join(fails_at_once(call(SHORT)), call(20 * SHORT))
+            .await
+            .0
+    };
+    let steps = join_all((0..steps).map(step)).await;
+    steps.into_iter().filter(|own| *own).count()
+}
+
+#[test]
+fn calls_whose_bags_the_nodes_pool_are_shed() {
+    play(1, 1, async |scene| {
+        const DIM: usize = 80;
+        let table = wide_table(scene, DIM as u32).await;
+        scene.strike("node1", Fault::Distance).await;
+        let sums = async |time| {
+            let (keys, mut outs) = (keys(), [[0.0; DIM]; 2]);
+            let bag =
+                |out| TablePull::sums(&table, &keys[..], &[0], out).options(pull_within(time));
+            let pulls = Vec::from_iter(outs.iter_mut().map(|out| bag(&mut out[..])));
+            scene.client.pull_many(pulls).await.remove(0).map(drop)
+        };
+        let shed = shed_alone(STEPS as u64, sums).await;
+        assert!(shed > STEPS / 2, "{shed}");
+    });
+}
+
+/// Its large table has requests of its own, whose time alone would count as load.
+#[test]
+fn a_call_that_also_waits_for_the_log_causes_no_shedding() {
+    play(1, 1, async |scene| {
+        const DIM: usize = 4200;
+        let (small, wide) = (
+            create(scene, "t", 1, 1).await,
+            wide_table(scene, DIM as u32).await,
+        );
+        scene.strike("node1", Fault::Distance).await;
+        let call = async |missing, time| {
+            let (keys, mut row, mut rows) = (keys(), [0; 4], vec![0; 4 * DIM * KEYS]);
+            let options = pull_within(time);
+            let first = TablePull::new(&small, &[0], &mut row);
+            let first = first.options(PullOptions { missing, ..options });
+            let second = TablePull::new(&wide, &keys[..], &mut rows).options(options);
+            let mut all = scene.client.pull_many(vec![first, second]).await;
+            all.remove(1).map(drop)
+        };
+        let creating = shed_alone(40, async |time| match time {
+            SHORT => call(Missing::Init, time).await,
+            _ => pull_in(&small, time).await,
+        });
+        let plain = async {
+            sleep(Duration::from_millis(4 * 39)).await;
+            fails_at_once(call(Missing::default(), SHORT)).await
+        };
+        assert_eq!(futures::future::join(creating, plain).await, (0, false));
+    });
+}
+
+#[test]
+fn calls_that_wait_for_a_silent_node_are_no_load_on_the_others() {
+    play(1, 2, async |scene| {
+        create(scene, "t", 1, 1).await;
+        let (_client, table) = reader(scene, |own| own.config.path = PathChoice::Quic).await;
+        let slow = table.where_key(0).await.unwrap().node;
+        let silent = NODES[usize::from(slow == NODES[0])];
+        scene.strike(&slow, Fault::Distance).await;
+        assert!(shed_pulls(&table).await[0] > STEPS / 2);
+        scene.strike(silent, Fault::Pause).await;
+        // They are of another size than the last pull, whose expected time they thus do not lower.
+        let many = Vec::from_iter(0..4096);
+        let waiting = (0..300).map(async |_| {
+            let (mut out, options) = (vec![0; 4 * many.len()], pull_within(100 * SHORT));
+            table.pull(&many, &mut out, &options).await.is_err()
+        });
+        let alone = async {
+            sleep(50 * SHORT).await;
+            let (mut row, options) = ([0; 4], pull_within(4 * SHORT));
+            table.pull(&[0], &mut row, &options).await.unwrap();
+            table.pull(&[0], &mut row, &options).await.unwrap();
+        };
+        let (failed, ()) = futures::future::join(join_all(waiting), alone).await;
+        assert!(!failed.contains(&false));
+    });
+}
