@@ -553,6 +553,12 @@ pub(crate) const MARGIN_WHOLE_MAX: u64 = 2;
 /// then gets the full margin, since more would only wait, and be late together after a pause.
 pub(crate) const BUSY_WITH: (u64, u64) = (4, 2 << 20);
 
+/// A program has paused if none of its calls begins or ends for this long.
+pub(crate) const PROGRAM_PAUSE_MIN: Duration = Duration::from_millis(5);
+
+/// While a program's own calls are shed, their step grows to at most so many times its first value.
+pub(crate) const PROGRAM_STEP_GROWTH_MAX: u64 = 2;
+
 /// A thread yields its core after this many refused calls in a row. It may be repeating them in a
 /// loop, which would hold up the calls that are let through.
 pub(crate) const REFUSALS_PER_YIELD: u32 = 16;

@@ -8,13 +8,15 @@ use std::time::{Duration, Instant};
 use mneme_client::{AskedKeys, Gate, InFlight, KeyType, PullOptions, Refused};
 use numpy::{PyUntypedArray, PyUntypedArrayMethods};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyIterator, PyList};
+use pyo3::types::{PyDict, PyList, PyTuple};
 use pyo3::{PyTraverseError, PyVisit, intern};
 
+use crate::key_reader::Key;
 use crate::keys::Keys;
 use crate::link::{Link, Live};
 use crate::names::Target;
 use crate::opened::Opened;
+use crate::tensors::is_plain_torch;
 use crate::{callbacks, errors};
 
 type Any<'py> = Bound<'py, PyAny>;
@@ -24,11 +26,13 @@ type Any<'py> = Bound<'py, PyAny>;
 pub struct Admitted {
     pub began: Instant,
     pub deadline: Option<Duration>,
+    /// Whether it has spent most of its time in the queue of jobs. If it fails, no node is to blame.
+    pub was_queued: bool,
     in_flight: Option<InFlight>,
 }
 
 impl Admitted {
-    /// Records that the caller now has all rows.
+    /// Records that the caller now has its result.
     #[inline]
     pub fn delivered(self, gate: Gate<'_>) {
         gate.delivered(self.in_flight, self.began.elapsed(), self.deadline);
@@ -88,11 +92,13 @@ pub fn ask<'a, 'py>(
     Ok(in_flight.map(|in_flight| Admitted {
         began,
         deadline,
+        was_queued: false,
         in_flight,
     }))
 }
 
-/// A call passes if one of its tables is not open yet, or its keys cannot be counted.
+/// A call passes if one of its tables is not open yet, or its keys cannot be counted. The client
+/// asks again about its nodes when it has the keys.
 #[cold]
 fn ask_in_overload<'a, 'py>(
     link: &Link,
@@ -126,23 +132,19 @@ fn ask_in_overload<'a, 'py>(
     }))
 }
 
-/// The number of keys, or of the outer lists of nested ones.
+/// The number of keys, if that is known at once and they can be read twice.
 #[inline]
 fn count(keys: &Any<'_>) -> PyResult<Option<usize>> {
+    let py = keys.py();
     if let Ok(array) = keys.cast::<PyUntypedArray>() {
-        return Ok(Some(PyUntypedArrayMethods::len(array)));
-    }
-    if keys.is_instance_of::<PyIterator>() {
-        return Ok(None);
-    }
-    unless_invalid(keys.py(), callbacks::run(keys.py(), || keys.len()))
-}
-
-/// Drops an error that blames an argument. The pull raises it when it reads that argument.
-fn unless_invalid<T>(py: Python<'_>, result: PyResult<T>) -> PyResult<Option<T>> {
-    match result {
-        Err(error) if errors::is_bad_argument(py, &error) => Ok(None),
-        other => other.map(Some),
+        Ok(Some(PyUntypedArrayMethods::len(array)))
+    } else if keys.is_exact_instance_of::<PyList>() || keys.is_exact_instance_of::<PyTuple>() {
+        let is_nested = keys.get_item(0).is_ok_and(|first| u64::is_nested(&first));
+        Ok(Some(keys.len()?).filter(|_| !is_nested))
+    } else if is_plain_torch(keys) {
+        callbacks::run(py, || keys.call_method0(intern!(py, "numel"))?.extract())
+    } else {
+        Ok(None)
     }
 }
 
@@ -162,8 +164,12 @@ impl AskedKeys for Unread<'_, '_> {
 
     fn search<T>(self, find: impl FnOnce(mneme_client::Keys<'_>) -> Option<T>) -> Option<T> {
         let mut keys = Keys::NONE;
-        let read = unless_invalid(self.given.py(), keys.read(self.given, self.key_type));
-        read.map_err(|error| self.failed.set(Some(error))).ok()??;
-        find(keys.lend())
+        match keys.read(self.given, self.key_type) {
+            Ok(_) => return find(keys.lend()),
+            // The pull raises it when it reads them.
+            Err(error) if errors::is_bad_argument(self.given.py(), &error) => {}
+            Err(error) => self.failed.set(Some(error)),
+        }
+        None
     }
 }

@@ -30,7 +30,7 @@ pub struct Pulls {
     pub rows: Vec<u8>,
     /// Whether the caller gets the statuses.
     pub with_status: bool,
-    /// `None` if nobody was waiting when the pulls ended. The caller then takes them when it likes.
+    /// `None` if nobody was waiting when the pulls ended. Its delay is then the caller's choice.
     pub admitted: Option<Admitted>,
 }
 
@@ -124,6 +124,9 @@ impl Pulls {
         let mut others = Vec::new();
         // The job may have waited for others.
         let left = until.saturating_duration_since(Instant::now());
+        if let Some(own) = &mut self.admitted {
+            own.was_queued = left < (until - own.began) / 2;
+        }
         for part in &mut self.parts {
             part.options.deadline = Some(left);
             if part.table.is_some() && part.outcome.is_none() {

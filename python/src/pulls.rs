@@ -498,6 +498,10 @@ impl Delivery {
     }
 
     pub fn deliver<'py>(&self, py: Python<'py>, mut pulls: Pulls) -> PyResult<Any<'py>> {
+        let is_served = || (pulls.parts.iter()).all(|own| matches!(own.outcome, Some(Ok(_))));
+        if let Some(call) = pulls.admitted.take_if(|own| own.was_queued || is_served()) {
+            call.delivered(self.live.own(py)?.gate());
+        }
         let mut settled = self.settle_all(py, &pulls.parts)?.into_iter();
         let mut failed = Vec::new();
         let mut result = py.None().into_bound(py);
@@ -532,9 +536,6 @@ impl Delivery {
             }
         }
         raise_first(py, failed.into_iter())?;
-        if let Some(call) = pulls.admitted {
-            call.delivered(self.live.own(py)?.gate());
-        }
         match &self.form {
             Form::ByTable(by_table) => Ok(by_table.bind(py).clone().into_any()),
             Form::Alone { .. } => Ok(result),

@@ -66,6 +66,13 @@ impl Timeouts {
     fn is_shortened(&self, within: Duration) -> bool {
         self.0.load(Relaxed) & (Self::bit(within) << 3 | Self::bit(within) << 4) != 0
     }
+
+    /// Whether they have had all lengths over a factor of four. They are then no constants, but
+    /// what requests had left.
+    fn are_remainders(&self) -> bool {
+        let all = self.0.load(Relaxed);
+        all & all >> 1 & all >> 2 & all >> 3 != 0
+    }
 }
 
 /// What a call has found at a node when it was sent.
@@ -232,19 +239,29 @@ impl Load {
         add_to_mean(step, own);
     }
 
-    /// Records a late call. `is_answering` says whether the node has answered anything while the
-    /// call waited. Returns whether a period of shedding begins.
-    fn missed(&self, now_ns: u64, call: Ended, is_answering: bool) -> bool {
-        let until_ns = now_ns + ns(OVERLOAD_WATCHED + 2 * call.took);
+    /// Has calls counted and timed, after one that was late and `took` so long.
+    fn watch(&self, now_ns: u64, took: Duration) {
+        let until_ns = now_ns + ns(OVERLOAD_WATCHED + 2 * took);
         if self.watched_until_ns.fetch_max(until_ns, Relaxed) <= now_ns {
             let known = self.steps_ns.iter().chain([&self.owed]);
             known.for_each(|own| own.store(0, Relaxed));
             self.margin.store(ONE, Relaxed);
         }
+    }
+
+    /// Whether it has not been heard for longer than an answer may be overdue.
+    pub(crate) fn is_unheard(&self, now_ns: u64) -> bool {
+        now_ns > self.heard_ns.load(Relaxed) + ns(PULL_REVIEWED_EVERY)
+    }
+
+    /// Records a late call. `is_answering` says whether the node has answered anything while the
+    /// call waited. Returns whether a period of shedding begins.
+    fn missed(&self, now_ns: u64, call: Ended, is_answering: bool) -> bool {
+        self.watch(now_ns, call.took);
         self.used_ns.store(now_ns, Relaxed);
         if is_answering {
             self.heard_ns.store(now_ns, Relaxed);
-        } else if now_ns > self.heard_ns.load(Relaxed) + ns(PULL_REVIEWED_EVERY) {
+        } else if self.is_unheard(now_ns) {
             return false;
         }
         let ended_ns = self.sheds_until_ns.load(Relaxed);
@@ -288,12 +305,18 @@ fn add_to_mean(mean: &AtomicU64, value: u64) {
 pub struct InFlight {
     load: Arc<Load>,
     entry: Entry,
+    /// The sum of the [`Program`]'s pauses when it began.
+    paused_ns: u64,
 }
 
 impl InFlight {
     pub(crate) fn new(load: &Arc<Load>, demand: Demand) -> Self {
         let (load, entry) = (Arc::clone(load), load.enter(demand));
-        Self { load, entry }
+        Self {
+            load,
+            entry,
+            paused_ns: 0,
+        }
     }
 }
 

@@ -1,23 +1,31 @@
 //! The load of the program itself. A binding's caller may get a result long after its node has
 //! answered, because it waits for an interpreter's lock or for an event loop. No node's [`Load`]
 //! shows that, so the program has one of its own.
+//!
+//! It applies only to a program that gives each call the time that its request has left. To any
+//! other, a late result may be worth more than a refusal.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use super::{Ended, Load, lasts};
+use super::{Demand, Ended, InFlight, Load, Timeouts, lasts, ns};
+use crate::lateness::{SIZES, size_class};
+use crate::limits::{PROGRAM_PAUSE_MIN, PROGRAM_STEP_GROWTH_MAX};
 
-/// The calls of one client, from their beginning until the caller has their rows.
+/// The calls of one client, from their beginning until the caller has their results.
 #[derive(Debug, Default)]
 pub(crate) struct Program {
-    pub(crate) load: Arc<Load>,
-    /// As that of [`super::Overloads`].
+    load: Arc<Load>,
+    /// Until when calls are counted, or 0.
     watched_until_ns: AtomicU64,
-    /// Whether a result has been timely since shedding last began. If none is, the program is late
-    /// for a reason of its own, and late rows serve it better than refusals.
-    was_timely: AtomicBool,
+    timeouts: Timeouts,
+    /// When a call last began or ended, and the sum of all long times in which none did.
+    active_ns: AtomicU64,
+    paused_ns: AtomicU64,
+    /// The steps when shedding last began, while the program did nothing but serve calls.
+    first_steps_ns: [AtomicU64; SIZES],
 }
 
 impl Program {
@@ -32,31 +40,68 @@ impl Program {
         lasts(&self.watched_until_ns, now_ns)
     }
 
-    /// Records that the caller has the rows of a call that could take `within`.
+    /// Whether there is no room for a call that begins now.
+    pub(crate) fn is_full(&self, now_ns: u64, demand: Demand) -> bool {
+        self.note_activity(now_ns);
+        self.load.is_full(now_ns, demand)
+    }
+
+    pub(crate) fn enter(&self, demand: Demand) -> InFlight {
+        let mut call = InFlight::new(&self.load, demand);
+        call.paused_ns = self.paused_ns.load(Relaxed);
+        call
+    }
+
+    fn note_activity(&self, now_ns: u64) {
+        let gap_ns = now_ns.saturating_sub(self.active_ns.swap(now_ns, Relaxed));
+        if gap_ns >= ns(PROGRAM_PAUSE_MIN) {
+            self.paused_ns.fetch_add(gap_ns, Relaxed);
+        }
+    }
+
+    /// Records that the caller has the result of a call that could take `within`.
     #[inline]
-    pub(crate) fn delivered(&self, call: Ended, within: Duration, now_ns: impl FnOnce() -> u64) {
-        if call.took > within {
-            return self.missed(now_ns(), call);
-        }
-        if !self.was_timely.load(Relaxed) {
-            self.was_timely.store(true, Relaxed);
-        }
-        if call.entry.is_some() {
-            self.load.answered(now_ns(), call);
+    pub(crate) fn delivered(
+        &self,
+        call: Option<InFlight>,
+        [took, within]: [Duration; 2],
+        now_ns: impl FnOnce() -> u64,
+    ) {
+        self.timeouts.add(within);
+        if let Some(call) = call {
+            self.ended(now_ns(), &call, took, within);
+        } else if took > within && self.timeouts.are_remainders() {
+            self.load.watch(now_ns(), took);
+            self.follow_watch();
         }
     }
 
     #[cold]
-    fn missed(&self, now_ns: u64, call: Ended) {
-        let load = &self.load;
-        // A call that is alone has not waited for others, so no refusal would have helped it.
-        let is_alone = call.entry.is_some_and(|own| own.ahead == 0);
-        if !load.sheds(now_ns) && (is_alone || !self.was_timely.load(Relaxed)) {
-            return;
+    fn ended(&self, now_ns: u64, call: &InFlight, took: Duration, within: Duration) {
+        self.note_activity(now_ns);
+        // No refusal would have shortened a pause, such as a garbage collection.
+        let paused = Duration::from_nanos(self.paused_ns.load(Relaxed) - call.paused_ns);
+        let call = Ended::of(Some(call), 0, took.saturating_sub(paused));
+        if call.took <= within {
+            self.load.answered(now_ns, call);
+        } else {
+            if self.load.missed(now_ns, call, true) {
+                for (first, step) in self.first_steps_ns.iter().zip(&self.load.steps_ns) {
+                    first.store(step.load(Relaxed), Relaxed);
+                }
+            }
+            self.follow_watch();
         }
-        if load.missed(now_ns, call, true) {
-            self.was_timely.store(false, Relaxed);
+        // Refusals take the program's time too, most of all if each wakes an idle thread. If the
+        // step followed that, ever fewer calls would be admitted, and ever more threads be idle.
+        let size = size_class(call.bytes);
+        let most_ns = self.first_steps_ns[size].load(Relaxed) * PROGRAM_STEP_GROWTH_MAX;
+        if most_ns > 0 && self.load.sheds(now_ns) {
+            self.load.steps_ns[size].fetch_min(most_ns, Relaxed);
         }
-        (self.watched_until_ns).fetch_max(load.watched_until_ns.load(Relaxed), Relaxed);
+    }
+
+    fn follow_watch(&self) {
+        (self.watched_until_ns).fetch_max(self.load.watched_until_ns.load(Relaxed), Relaxed);
     }
 }

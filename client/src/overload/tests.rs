@@ -391,23 +391,66 @@ fn a_size_that_is_always_refused_is_tried_again_while_others_keep_the_node_busy(
     assert!(answers.is_some_and(|count| count > 100), "{answers:?}");
 }
 
-/// Gives a program the rows of so many calls at once, each `took_ms` after its beginning.
-fn deliver(program: &Program, count: usize, took_ms: u64) {
-    let is_watched = program.watched_at(|| START).is_some();
-    let enter = |_| is_watched.then(|| InFlight::new(&program.load, HURRIED));
-    for call in Vec::from_iter((0..count).map(enter)) {
-        let ended = Ended::of(call.as_ref(), 0, Duration::from_millis(took_ms));
-        program.delivered(ended, HURRIED.within, || START);
+/// Gives a program the results of so many calls at once, which could each take `within_ms`. They
+/// take `took_ms`, in which other calls begin unless it is a pause.
+fn deliver(
+    program: &Program,
+    now_ns: &mut u64,
+    count: u64,
+    [took_ms, within_ms]: [u64; 2],
+    is_pause: bool,
+) {
+    let (begun_ns, within) = (*now_ns, Duration::from_millis(within_ms));
+    let demand = Demand { within, ..HURRIED };
+    let enter = |_| {
+        program.watched_at(|| begun_ns)?;
+        program.is_full(begun_ns, demand);
+        Some(program.enter(demand))
+    };
+    let calls = Vec::from_iter((0..count).map(enter));
+    *now_ns += took_ms * MS;
+    for refused_ns in (begun_ns..*now_ns)
+        .step_by(MS as usize)
+        .filter(|_| !is_pause)
+    {
+        program.is_full(refused_ns, demand);
+    }
+    for call in calls {
+        program.delivered(call, [Duration::from_millis(took_ms), within], || *now_ns);
+    }
+}
+
+/// A program whose calls have had these timeouts.
+fn program_with(timeouts_ms: &[u64], now_ns: &mut u64) -> Program {
+    let program = Program::default();
+    (timeouts_ms.iter()).for_each(|own| deliver(&program, now_ns, 1, [1, *own], false));
+    program
+}
+
+const REMAINDERS_MS: &[u64] = &[20, 15, 10, 7];
+
+#[test]
+fn a_program_is_shed_neither_for_its_pauses_nor_with_constant_timeouts() {
+    for (timeouts_ms, is_pause, sheds) in [
+        (REMAINDERS_MS, false, true),
+        (REMAINDERS_MS, true, false),
+        (&[5, 20, 30, 100, 5000], false, false),
+    ] {
+        let now_ns = &mut { START };
+        let program = program_with(timeouts_ms, now_ns);
+        (0..20).for_each(|_| deliver(&program, now_ns, 100, [150, 20], is_pause));
+        assert_eq!(program.is_full(*now_ns, HURRIED), sheds);
     }
 }
 
 #[test]
-fn a_program_is_shed_only_if_its_calls_delay_each_other_and_can_be_timely() {
-    for (was_timely, at_once, sheds) in [(true, 8, true), (false, 8, false), (true, 1, false)] {
-        let program = Program::default();
-        deliver(&program, was_timely.into(), 1);
-        (0..200).for_each(|_| deliver(&program, at_once, 20));
-        assert_eq!(program.load.is_full(START, HURRIED), sheds);
-        assert_eq!(program.load.in_flight.load(Relaxed), 0);
-    }
+fn a_program_that_its_refusals_slow_down_keeps_its_threads_busy() {
+    let now_ns = &mut { START };
+    let program = program_with(REMAINDERS_MS, now_ns);
+    (0..3).for_each(|_| deliver(&program, now_ns, 64, [5, 4], false));
+    (0..100).for_each(|_| deliver(&program, now_ns, 2, [15, 4], false));
+    let within = Duration::from_millis(20);
+    let whole = Demand { within, ..HURRIED };
+    let _busy = Vec::from_iter((0..32).map(|_| program.enter(whole)));
+    assert!(program.is_full(*now_ns, HURRIED) && !program.is_full(*now_ns, whole));
 }

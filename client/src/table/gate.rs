@@ -16,7 +16,7 @@ use crate::clock::now_ns;
 use crate::cluster::ClusterLinks;
 use crate::error::ClientError;
 use crate::options::{Keys, PullOptions};
-use crate::overload::{Demand, Ended, InFlight, Refusals};
+use crate::overload::{Demand, InFlight, Refusals};
 use crate::router::NodeRoute;
 
 thread_local!(static REFUSALS: Cell<Refusals> = const { Cell::new(Refusals::NONE) });
@@ -107,17 +107,18 @@ impl Gate<'_> {
         let Some(demand) = demand_of(self.0, pulls.clone()) else {
             return Ok(None);
         };
-        let is_behind = program.load.is_full(now_ns, demand);
+        let is_behind = program.is_full(now_ns, demand);
         decide(self.0, pulls, (now_ns, demand, is_behind), refusals)?;
-        Ok(Some(InFlight::new(&program.load, demand)))
+        Ok(Some(program.enter(demand)))
     }
 
-    /// Records that the caller has all rows of a call, `took` after its beginning.
+    /// Records that the caller has its result, `took` after the call's beginning. A call that has
+    /// failed because of a node is not recorded.
     #[inline]
     pub fn delivered(self, call: Option<InFlight>, took: Duration, deadline: Option<Duration>) {
         if self.0.sheds_load {
             let within = deadline.unwrap_or(self.0.config.deadline);
-            (self.0.overloads.program).delivered(Ended::of(call.as_ref(), 0, took), within, now_ns);
+            (self.0.overloads.program).delivered(call, [took, within], now_ns);
         }
     }
 }
@@ -171,7 +172,8 @@ fn demand_of<'a, K: AskedKeys>(
     Some(cluster.overloads.demand(bytes, within))
 }
 
-/// With `is_behind`, the program has no room for the call, whichever node it needs.
+/// With `is_behind`, the program has no room for the call, whichever node it needs,
+/// unless that is silent.
 #[inline(always)]
 fn decide<'a, K: AskedKeys>(
     cluster: &ClusterLinks,
@@ -180,9 +182,11 @@ fn decide<'a, K: AskedKeys>(
     refusals: Refusals,
 ) -> Result<(), Refused> {
     let shedding = cluster.overloads.shedding.load();
-    let is_full = |node: &NodeRoute| {
+    let is_full = |node: &Arc<NodeRoute>| {
         let own = shedding.iter().find(|(own, _)| own.is_process_of(node));
-        is_behind || own.is_some_and(|(_, load)| load.is_full(now_ns, demand))
+        let is_silent =
+            || cluster.overloads.is_watching(now_ns) && cluster.nodes.to(node).is_silent(now_ns);
+        own.is_some_and(|(_, load)| load.is_full(now_ns, demand)) || is_behind && !is_silent()
     };
     if !is_behind && !shedding.iter().any(|(node, _)| is_full(node)) {
         return Ok(());
@@ -213,7 +217,7 @@ fn decide<'a, K: AskedKeys>(
 /// A full node that a table's pull cannot do without.
 fn full_node(
     (table, keys, options): Asked<'_, impl AskedKeys>,
-    is_full: &dyn Fn(&NodeRoute) -> bool,
+    is_full: &dyn Fn(&Arc<NodeRoute>) -> bool,
 ) -> Option<Arc<NodeRoute>> {
     let (puller, options) = (table.puller(), table.frame_options(options));
     let router = puller.map.router();

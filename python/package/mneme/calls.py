@@ -172,7 +172,7 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
 
 
 def _is_refused_again() -> bool:
-    """Whether the last refusal was one of the running task too."""
+    """Whether the running task also got the previous refusal."""
     global _refused_task
     before, _refused_task = _refused_task, id(asyncio.current_task())
     return before == _refused_task

@@ -159,7 +159,7 @@ class UnavailableError(MnemeError, ConnectionError):
 
 
 class DeadlineError(UnavailableError, TimeoutError):
-    """The deadline passed, or a pull was not sent because it would have in an overload."""
+    """The deadline passed, or a pull was not sent because an overload would have made it late."""
 
     #: The tables of a call that an overload has refused as a whole.
     _refused: Sequence[Any] = ()

@@ -36,6 +36,7 @@ _BOUNDS_NS = [1024 << 2 * step for step in range(12)]
 _CATALOGUE_WAIT_S = 0.25
 
 _OF_CALLS = {
+    "calls": "Pulls and pushes that have ended",
     "keys": "Keys of pulls and pushes",
     "missing_keys": "Keys of pulls that had no row",
     "failures": "Calls that failed",

@@ -106,26 +106,34 @@ def hold_the_interpreter(until):
         pass
 
 
-def test_calls_are_refused_if_their_rows_wait_too_long_for_the_event_loop(tables):
-    async def pull():
-        await tables[0].pull_async([1], deadline=0.1)
+async def serve_too_many(table, rounds, work_s):
+    """Returns whether any request was refused. Each works for `work_s` after its pull."""
 
-    async def overload():
-        await tables[0].pull_async([1])
-        for _ in range(10):
-            tasks = [asyncio.create_task(pull()) for _ in range(50)]
-            await asyncio.sleep(0)
-            hold_the_interpreter(time.monotonic() + 0.12)
-            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
-            if any("is overloaded" in str(own) for own in outcomes):
-                return True
-        return False
+    async def request():
+        await table.pull_async([1], deadline=0.1)
+        hold_the_interpreter(time.monotonic() + work_s)
 
-    assert asyncio.run(overload())
+    for _ in range(rounds):
+        tasks = [asyncio.create_task(request()) for _ in range(150)]
+        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        if any("is overloaded" in str(own) for own in outcomes):
+            return True
+    return False
+
+
+def give_remainders(table):
+    """Makes calls whose deadlines look like the time that requests have left."""
+    for deadline in np.geomspace(10, 60, 12):
+        table.pull([1], deadline=deadline)
+
+
+def test_calls_are_refused_if_their_rows_wait_for_the_work_of_earlier_ones(tables):
+    give_remainders(tables[0])
+    assert asyncio.run(serve_too_many(tables[0], rounds=20, work_s=0.002))
 
 
 def test_rows_that_are_taken_long_after_they_came_cause_no_refusal(tables):
-    tables[0].pull([1])
+    give_remainders(tables[0])
     for _ in range(3):
         calls = [tables[0].pull_async([1], deadline=0.5) for _ in range(100)]
         until = time.monotonic() + 0.5
@@ -147,9 +155,10 @@ def refused_call(table):
         calls.append(table.pull_async([1], deadline=deadline))
         return calls[-1].result()
 
-    while not (calls and calls[-1]._job.is_refused):
-        refusal(call)
-    return calls[-1]
+    for _ in range(20):
+        if refusal(call) and calls[-1]._job.is_refused:
+            return calls[-1]
+    raise AssertionError("each call became a job")
 
 
 def test_awaiting_a_refusal_needs_no_collection_and_its_retries_let_other_tasks_run(tables):
@@ -182,13 +191,22 @@ def test_a_refused_call_has_no_latency(client, tables):
     assert pulls["calls"] == sum(count for _, count in pulls["latencies_ns"]) + 1
 
 
-@pytest.mark.parametrize("keys", [lambda: iter([1]), lambda: [[1], [2]], lambda: range(2)])
-def test_the_gate_leaves_all_forms_of_keys_to_the_pull(client, tables, keys):
+def test_the_gate_reads_no_keys_that_can_be_read_only_once(tables):
+    class Once:
+        reads = 0
+
+        def __len__(self):
+            return 1
+
+        def __iter__(self):
+            self.reads += 1
+            return iter([1])
+
     refusal(lambda deadline: tables[0].pull([1], deadline=deadline))
-    wanted = len(list(keys()))
-    assert len(tables[0].pull(keys())) == wanted
-    assert len(client.pull_many({tables[0]: keys()})[tables[0]]) == wanted
-    with pytest.raises(TypeError, match="keys are int"):
-        tables[0].pull(1, deadline=HOPELESS)
+    keys = Once()
+    # This error comes after the first check of the gate, and after the pull has read the keys.
+    with pytest.raises(mneme.InvalidError):
+        tables[0].pull(keys, out=np.zeros((2, 2), "f4"), deadline=HOPELESS)
+    assert keys.reads == 1
     with pytest.raises(TypeError):
         tables[0].pull(["a"], deadline=HOPELESS)

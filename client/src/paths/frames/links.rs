@@ -23,8 +23,8 @@ use crate::clock::now_ns;
 use crate::error::ClientError;
 use crate::lateness::Strikes;
 use crate::limits::{
-    COALESCED_FRAME, OVERLOAD_PROBED_AFTER, TCP_HEDGED_AFTER, TCP_HEDGED_TIMES_USUAL,
-    TCP_LATE_ANSWER_TRUSTED,
+    COALESCED_FRAME, OVERLOAD_PROBED_AFTER, OVERLOAD_WATCHED, TCP_HEDGED_AFTER,
+    TCP_HEDGED_TIMES_USUAL, TCP_LATE_ANSWER_TRUSTED,
 };
 use crate::options::{PathChoice, Transport};
 use crate::overload::Load;
@@ -96,6 +96,12 @@ impl NodeCounts {
 }
 
 impl NodeLink {
+    /// Whether a request has lately missed its deadline there, and no answer has come.
+    pub(crate) fn is_silent(&self, now_ns: u64) -> bool {
+        let missed_ns = self.tcp.missed_ns.load(Ordering::Relaxed);
+        now_ns < missed_ns + OVERLOAD_WATCHED.as_nanos() as u64 && self.load.is_unheard(now_ns)
+    }
+
     /// Whether a late answer has come near the end of a request that has `waited`. If all calls are
     /// late, nothing else shows that the node answers.
     pub(crate) fn has_drained(&self, waited: Duration, now_ns: u64) -> bool {

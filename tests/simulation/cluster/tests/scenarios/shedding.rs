@@ -1,7 +1,7 @@
 //! Pulls that fail at once because their node answers too slowly, and calls that never do.
 
 use futures::future::join_all;
-use mneme_client::{Client, ClientSettings, Missing, PathChoice, PullOptions, TablePull};
+use mneme_client::{Client, ClientSettings, Keys, Missing, PathChoice, PullOptions, TablePull};
 use tokio::time::Instant;
 
 use super::*;
@@ -279,5 +279,28 @@ fn calls_that_wait_for_a_silent_node_are_no_load_on_the_others() {
         };
         let (failed, ()) = futures::future::join(join_all(waiting), alone).await;
         assert!(!failed.contains(&false));
+    });
+}
+
+#[test]
+fn a_program_that_is_overloaded_itself_still_sends_its_calls_to_a_silent_node() {
+    play(1, 1, async |scene| {
+        create(scene, "t", 1, 1).await;
+        let (_client, table) = reader(scene, |own| own.config.path = PathChoice::Quic).await;
+        let gate = table.gate().unwrap();
+        let admit =
+            |time| gate.admit([(&table, Keys::from(&[0][..]), &pull_within(time))].into_iter());
+        let overload = || {
+            for time in (1..200).map(|at| SHORT / 10 * (1 + at % 10)) {
+                gate.delivered(admit(100 * SHORT).unwrap(), 2 * SHORT, Some(time));
+            }
+        };
+        overload();
+        assert!(admit(SHORT).is_err());
+        scene.strike("node1", Fault::Pause).await;
+        sleep(SHORT).await;
+        assert!(!fails_at_once(pull_in(&table, SHORT)).await);
+        overload();
+        assert!(admit(SHORT).is_ok());
     });
 }
