@@ -152,6 +152,8 @@ impl MappedShards {
 
     /// Gives `take` the rows of `keys` without a copy. They count only if it returns true, and
     /// [`MappedShards::is_valid`] does afterwards.
+    // Within its caller, the loop over the keys runs out of registers.
+    #[inline(never)]
     pub(crate) fn lend(&self, keys: &[u64], take: impl FnOnce(&mut [&[u8]])) -> bool {
         self.router.dense().copied().is_some_and(|layout| {
             let place = move |key: &u64| layout.locate(*key).unwrap_or((u32::MAX, 0));
