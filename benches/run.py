@@ -112,6 +112,8 @@ torch: namespace fbgemm
     benches/torch_step.py --only embeddings --rounds {25|1}
 torch-servers: namespace fbgemm
     scripts/at_mtu 1500 benches/torch_servers.py [--before "$BEFORE"] {|--steps 1 --rounds 1}
+prefetch: torch
+    benches/prefetch.py {|--steps 2 --rounds 1}
 learning: recbole
     benches/learning.py {|--steps 20 --seeds 1}
 attach: 16GiB torch

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Literal
 
-from mneme import _mneme, arrays, engram, gpu_arrays
+from mneme import _mneme, arrays, engram, gpu_arrays, writes
 from mneme.errors import MnemeError, UnsupportedError
 from mneme.table import Table, checked_table
 
@@ -112,6 +112,7 @@ class Lookup:
         #: The GPU's ordinal.
         self.device: int = _ordinal(device)
         given = [source._given(max_ids) for source in own]
+        writes.note_policies([source._table for source in own], [missing] * len(own))
         self._made: _mneme.GpuLookup | None
         self._made = _mneme.GpuLookup(given, self.device, missing, deadline, checked, way)
         self._formats = [

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias, TypeVar
 
+from mneme import writes
 from mneme.calls import Call, outcome, raise_first
 from mneme.deferred import name
 from mneme.errors import InvalidError
@@ -30,9 +31,11 @@ def pulls(
             f"out has type {type(out).__name__}: give a dict with an array for each table"
         )
     outs = None if out is None else _each("out", out, keys, None)
-    if not isinstance(missing, str):
-        return keys, outs, _each("missing", missing, keys, "default")
-    return keys, outs, None if missing == "default" else missing
+    if isinstance(missing, str) and missing == "default":
+        return keys, outs, None
+    policies = _each("missing", missing, keys, "default")
+    writes.note_policies(keys, policies)
+    return keys, outs, missing if isinstance(missing, str) else policies
 
 
 def offsets(given: Mapping[Target, Any], keys: Mapping[Target, Any]) -> list[Any]:

@@ -32,7 +32,7 @@ after_reset: list[Callable[[], None]] = []
 
 
 #: The internal methods of `mneme.Table`, which `dir` hides.
-_INNER = frozenset({"begin_pull", "begin_push", "begin_scan", "locate"})
+_INNER = frozenset({"begin_pull", "begin_scan", "locate"})
 
 
 def _finish_pull(
@@ -44,6 +44,24 @@ def _finish_pull(
         arrays.fill_defaults(rows, status, default, default_rows)
     result = rows if out is None else out
     return (result, status) if return_status else result
+
+
+@functools.cache
+def note_initializing_pulls() -> None:
+    """Makes the native pulls tell `writes` of `missing="init"`. That costs them a call of Python,
+    so it is done only once `mneme.torch` has a table in which such a pull can create rows."""
+
+    def noting(pull: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(pull)
+        def noted(self: Table, keys: Any, *arguments: Any, **options: Any) -> Any:
+            policies = *arguments[:2], options.get("missing")
+            writes.note_policies([self] * len(policies), policies)
+            return pull(self, keys, *arguments, **options)
+
+        return noted
+
+    for name in "pull", "pull_raw", "begin_pull":
+        setattr(Table, name, noting(getattr(Table, name)))
 
 
 def checked_table(given: object) -> Table:
@@ -263,13 +281,6 @@ class Table(_mneme.Table):
                 writes.note([self])
 
     push.__doc__ = _mneme.Table.push.__doc__
-
-    def begin_push(
-        self, keys: Any, values: Any, mode: Any, step: Any, deadline: Any, lr: Any = None
-    ) -> Any:
-        """Begins a push in the background. Use `push_async`, which `flush` knows of."""
-        push = (self, keys, values, mode, step, lr)
-        return _mneme.begin_pushes(self._client._link, [push], deadline)[0]
 
     def push_async(
         self,

@@ -96,17 +96,23 @@ def initializers(model: torch.nn.Module) -> dict[torch.nn.Module, Callable[[Any]
     return {own: config.init_fn for config, own in tables}
 
 
-def ids_of(module: torch.nn.Module, features: Any) -> list[tuple[torch.nn.Module, Any]] | None:
-    """The embedding and the ids of each feature of a collection. `None` for any other module."""
+def inputs_of(module: torch.nn.Module, features: Any) -> list[tuple[Any, ...]] | None:
+    """The embedding, ids, offsets and weights of each feature of a collection. `None` for any other
+    module."""
     if (embeddings := _embeddings(module)) is None:
         return None
     by_key = maybe_td_to_kjt(features, None).to_dict()
-    names = ((own, name) for config, own in embeddings for name in config.feature_names)
-    return [(own, by_key[name].values()) for own, name in names if name in by_key]
+    is_weighted = getattr(module, "is_weighted", bool)()
+    return [
+        (own, given.values(), given.offsets(), given.weights() if is_weighted else None)
+        for config, own in embeddings
+        for name in config.feature_names
+        if (given := by_key.get(name)) is not None
+    ]
 
 
 def is_collection(module: torch.nn.Module) -> bool:
-    """Whether a call of the module looks up exactly the ids of `ids_of`."""
+    """Whether a call of the module looks up exactly the ids of `inputs_of`."""
     kinds = torchrec.EmbeddingBagCollection, torchrec.EmbeddingCollection
     return type(module).forward in [own.forward for own in kinds]
 

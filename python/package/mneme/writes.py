@@ -18,6 +18,10 @@ counts: dict[str, int] = collections.defaultdict(int)
 #: The number of readers of each of those tables.
 _readers: dict[str, int] = collections.defaultdict(int)
 
+#: Those in which this process has created rows by a pull with `missing="init"`. Its end is not
+#: known, so a row that was read as missing is never used again.
+initialized: set[str] = set()
+
 #: Each is called after a change of one of those tables.
 listeners: list[Callable[[], None]] = []
 
@@ -41,6 +45,14 @@ def _forget(name: str) -> None:
     _readers[name] -= 1
     if not _readers[name]:
         del _readers[name], counts[name]
+        initialized.discard(name)
+
+
+def note_policies(tables: Iterable[Any], policies: Iterable[object]) -> None:
+    """A pull of these tables is about to begin, each with its argument `missing`."""
+    for table, policy in zip(tables, policies):
+        if isinstance(policy, str) and policy == "init" and short_name(table) in counts:
+            initialized.add(short_name(table))
 
 
 def note(tables: Iterable[Any] | None = None) -> None:
@@ -54,6 +66,11 @@ def note(tables: Iterable[Any] | None = None) -> None:
 
 def note_keys(changed: Iterable[tuple[str, Any]], but: object = None) -> None:
     """Counts a change of only some keys of each table, which is given by its `short_name`."""
+    if not watchers:
+        for name, _ in changed:
+            if name in counts:
+                counts[name] += 1
+        return
     by_name: dict[str, list[Any]] = {}
     for name, keys in changed:
         if name in by_name:

@@ -233,7 +233,7 @@ def each_lookup_copies_on_its_own_stream():
         for ids in torch.arange(9).view(3, 3):
             streams = []
             with mock.patch.object(tensors, "to_device", to_device):
-                served(ids.cuda(), side)
+                served(ids, side)
             assert streams == [0, side.cuda_stream]
         served.close()
 

@@ -43,7 +43,7 @@ def load_devices():
     return ctypes.CDLL(str(built))
 
 
-devices = load_devices()
+devices, driver = load_devices(), ctypes.CDLL("libcuda.so.1")
 
 import torch  # noqa: E402
 import torch._dynamo  # noqa: E402  (it must not find the functions below replaced)
@@ -97,7 +97,14 @@ class CUDAGraph:
         check(devices.begin_capture(CAPTURE_MODES.index(capture_error_mode)))
 
     def capture_end(self):
+        stream, graph = ctypes.c_void_p(current_stream().cuda_stream), ctypes.c_void_p()
+        status, found = ctypes.byref(ctypes.c_int()), ctypes.byref(graph)
+        driver.cuStreamGetCaptureInfo_v2(stream, status, None, found, None, None)
         check(devices.end_capture(ctypes.byref(self._executable)))
+        check(driver.cuGraphDestroy(graph))
+
+    def reset(self):
+        check(driver.cuGraphExecDestroy(self._executable))
 
     def replay(self):
         with torch.cuda.device(self._device):
@@ -122,7 +129,7 @@ torch._C._scatter = lambda tensor, to, *_: list(map(torch.Tensor.to, tensor.chun
 torch._C._gather = lambda tensors, dim, to: torch.cat([own.to(to) for own in tensors], dim)
 torch._C._broadcast_coalesced = lambda tensors, to, _: [[t.to(own) for t in tensors] for own in to]
 torch.cuda._lazy_init = distributed.Logger.set_runtime_stats_and_log = ignore
-torch.cuda.get_rng_state = torch.cuda.set_rng_state = ignore
+torch.cuda.get_rng_state, torch.cuda.set_rng_state = lambda *_: torch.get_rng_state(), ignore
 torch.cuda.is_available = lambda: True
 torch.cuda.device_count = lambda: 2
 torch.cuda.Stream, torch.cuda.Event, torch.cuda.CUDAGraph = Stream, Event, CUDAGraph

@@ -89,6 +89,15 @@ def test_the_padding_of_an_embedding_reads_as_zeros_and_is_not_trained(attach, p
     assert module(ids).any(1).tolist() == [True, False]
 
 
+def test_a_padding_idx_in_the_upper_half_leaves_negative_ids_alone(attach, caplog):
+    bag = nn.EmbeddingBag(10, 1, mode="sum", padding_idx=8, device="meta")
+    attach(bag, kind="hashed", init="constant:1")
+    assert bag(torch.tensor([[-2], [8]])).tolist() == [[1], [0]]
+    assert "if the ids have -2 for padding" in caplog.text
+    bag.padding_idx = -2
+    assert bag(torch.tensor([[-2], [8]])).tolist() == [[0], [0]]
+
+
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_both_passes_of_reentrant_checkpointing_read_the_same_new_rows(attach, cluster, is_nested):
     def block(scale, ids):

@@ -62,6 +62,7 @@ def test_freezing_a_parent_freezes_its_tables(create):
     model.requires_grad_(False)
     tables[1].requires_grad_(True)
     assert trained() == [False, True] and not model.top.weight.requires_grad
+    assert nn.Module.requires_grad_.__code__.co_filename == nn.modules.module.__file__
 
 
 def test_the_modules_work_without_any_private_name_of_torch(model, monkeypatch):

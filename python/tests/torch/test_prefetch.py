@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 import torch
 from mneme.torch import fence, prefetch, prefetches
-from test_training import Server
+from test_training import Server, overlapping
 from torch import distributed, nn
 
 ROWS = 1000
@@ -93,8 +93,8 @@ class Job:
         rows = [own.pull(self.keys(own, np.arange(ROWS))) for own in self.tables]
         return [torch.stack(losses), *map(torch.from_numpy, rows)]
 
-    def ahead(self, batches):
-        return prefetch(self.model, batches, self.ids)
+    def ahead(self, batches, create_early=True):
+        return prefetch(self.model, batches, self.ids, create_early=create_early)
 
 
 def assert_equal(found, wanted):
@@ -114,6 +114,72 @@ def test_a_step_makes_at_most_two_pulls_and_has_the_same_bits(remote, pulls, way
     wanted, counts = plain.train(plain.batches(8)), []
     assert_equal(job.train(job.ahead(job.batches(8)), after_step), wanted)
     assert max(counts[1:]) == 2
+
+
+@pytest.mark.parametrize(("way", "overlap"), [("attach", True), ("modules", False)])
+def test_by_default_only_hashed_tables_add_a_pull(remote, pulls, way, overlap):
+    plain, job = (Job(remote, way, 4, overlap=overlap) for _ in range(2))
+    wanted = plain.train(plain.batches(8))
+    pulls.clear()
+    assert_equal(job.train(job.ahead(job.batches(8), create_early=False)), wanted)
+    assert len(pulls) < 8 * (2 + 2)
+
+
+def test_a_table_that_a_batch_skips_gets_no_rows(remote, create):
+    tables = [remote.table(create(init="constant:1").name) for _ in range(2)]
+    model = nn.ModuleList(map(mneme.torch.Embedding, tables))
+    for at in prefetch(model, range(6), lambda own: {"0": [own], "1": [own]}):
+        assert all(own([at])[0, 0] == 1 for own in model[: 2 - at % 2])
+    assert [*map(len, tables)] == [6, 3]
+
+
+@pytest.mark.parametrize("way", ["pull", "pull_raw", "pull_async", "pull_many", "pull_many_async"])
+def test_a_lookup_sees_the_row_that_a_direct_pull_has_created(remote, create, way):
+    table = create(init="constant:1")
+    module = mneme.torch.Embedding(remote.table(table.name)).eval()
+    for ids in prefetch(module, [[1], [2]], lambda own: {module: own}):
+        assert module(ids)[0, 0] == 0
+        if "many" in way:
+            pulled = getattr(remote, way)({table.name: ids}, missing="init")
+        else:
+            pulled = getattr(table, way)(ids, missing="init")
+        if "async" in way:
+            pulled.result()
+        assert module(ids)[0, 0] == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "listed", "says"),
+    [({}, 1, None), ({}, 2, "no lookup has had the ids"), ({"pool_at_nodes": True}, 1, "at_nodes")],
+)
+def test_a_prefetch_that_does_nothing_says_so_once(remote, create, caplog, options, listed, says):
+    module = mneme.torch.EmbeddingBag(remote.table(create().name), **options).eval()
+    for ids in prefetch(module, [[[1]]] * 8, lambda _: {module: [listed]}):
+        module(ids)
+    assert caplog.text.count("prefetch does nothing") == bool(says) and (says or "") in caplog.text
+    if options:
+        with pytest.warns(UserWarning, match="prefetch does nothing"):
+            module.prefetch([[1]])
+
+
+@pytest.mark.parametrize("is_attached", [False, True])
+def test_a_lookup_waits_only_for_the_pushed_rows_that_it_needs(remote, monkeypatch, is_attached):
+    def begin(pushes, deadline):
+        calls, keys = begin_pushes(pushes, deadline), pushes[0][1].tolist()
+        end = calls[0].result
+        calls[0].result = lambda *_: events.append(keys) or end()
+        return calls
+
+    module, optimizer, _ = overlapping(remote, f"split-{is_attached}", is_attached)
+    events, begin_pushes = [], remote._begin_pushes
+    monkeypatch.setattr(remote, "_begin_pushes", begin)
+    for ids in prefetch(module, torch.tensor([[0, 1], [1, 2], [0, 2]]), lambda own: {"": own}):
+        events.append((rows := module(ids)).flatten().tolist() + ["read"])
+        optimizer.zero_grad()
+        rows.sum().backward()
+        optimizer.step()
+    assert events == [[0, 0, "read"], [1], [-1, 0, "read"], [0], [2], [-1, -1, "read"], [1]]
+    assert module(torch.arange(3)).flatten().tolist() == [-2, -2, -2]
 
 
 def test_the_first_lookup_pulls_only_the_rows_that_were_pushed(remote, create):

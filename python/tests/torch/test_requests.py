@@ -460,6 +460,25 @@ def test_a_new_version_needs_neither_learning_nor_compiling(cluster, remote, pul
     assert pulls == [5]
 
 
+@pytest.mark.parametrize("is_sequential", [False, True])
+def test_a_served_model_compiles_into_one_graph(cluster, remote, is_sequential):
+    def build():
+        return (
+            nn.Sequential(nn.EmbeddingBag(ROWS, 4), nn.Linear(4, 1))
+            if is_sequential
+            else Features()
+        )
+
+    def compiled(model):
+        return torch.compile(model, fullgraph=True, backend=lambda own, _: graphs.append(1) or own)
+
+    torch.compiler.reset()
+    (name, plain), graphs, given = published(cluster, build), [], [stacked][is_sequential:]
+    with serve(build, remote, name, prepare=compiled) as served:
+        assert_same(served(*given, IDS), plain(*given, IDS))
+    assert graphs == [1]
+
+
 def test_threads_get_their_own_answers_while_the_version_switches(cluster, remote):
     name, first = published(cluster, Features)
     plains, served = {1: first}, serve(Features, remote, name)

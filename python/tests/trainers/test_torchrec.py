@@ -108,6 +108,23 @@ def test_dlrm_is_trained_published_and_served_with_one_pull_each(remote, pulls):
         assert len(pulls) == 1
 
 
+@pytest.mark.parametrize("case", ["dense", "hashed", "weighted"])
+def test_a_collection_that_the_nodes_pool_trains_with_one_pull(remote, pulls, case):
+    local = collection(is_weighted=case == "weighted")
+    kind, model = "hashed" if case == "hashed" else "dense", copy.deepcopy(local)
+    options = {"kind": kind, "pool_at_nodes": True, "durability": "memory"}
+    mneme.torch.attach(model, remote, f"pooled-{case}", **options)
+    optimizers = adagrad(local), adagrad(model)
+    for step in range(4):
+        outputs = [own(jagged(step)).values() for own in (local, model)]
+        assert_close(*outputs)
+        for output, optimizer in zip(outputs, optimizers):
+            optimizer.zero_grad()
+            output.square().sum().backward()
+            optimizer.step()
+    assert len(pulls) == 4
+
+
 def clip(most, parameters):
     return nn.utils.clip_grad_norm_(parameters, most)
 
@@ -118,7 +135,7 @@ def test_hashed_collections_create_their_rows_in_the_one_pull(remote, pulls, is_
     model = torchrec.EmbeddingCollection(configs, device=torch.device("meta"))
     prefix, batches = f"hashed-{is_prefetched}", [jagged(seed, 12) for seed in range(3)]
     tables = mneme.torch.attach(model, remote, prefix, kind="hashed", init="constant:1")
-    given = mneme.torch.prefetch(model, batches, lambda own: {"": own})
+    given = mneme.torch.prefetch(model, batches, lambda own: {"": own}, create_early=True)
     for features in given if is_prefetched else batches:
         pulls.clear()
         assert all(own.values().eq(1).all() for own in model(features).values())

@@ -29,6 +29,7 @@ from mneme.torch.modules import Embedding, EmbeddingBag, dense_state_dict
 from mneme.torch.operators import use_client
 from mneme.torch.optimizer import Optimizer
 from mneme.torch.places import flush
+from mneme.torch.streams import check_graphs
 from mneme.torch.tensors import as_tensor
 
 __all__ = [
@@ -43,6 +44,7 @@ __all__ = [
     "Served",
     "as_tensor",
     "attach",
+    "check_graphs",
     "dense_state_dict",
     "detach",
     "flush",

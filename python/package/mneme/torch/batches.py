@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Generic, TypeVar
 
@@ -20,31 +22,31 @@ B = TypeVar("B")
 #: The ids of each module, which is given by its name in the model or by itself.
 IdsByModule = Mapping[Any, Any]
 
-#: How a module would use its tables now, and the features that have its ids.
-_Wanted = tuple[Callable[[], list[Use]], list[Feature]]
+#: After so many batches in a row whose rows no lookup has taken, the log says so.
+UNUSED_MAX = 3
+
+#: How a module would use its tables now, the features that have its ids, and its `pool_at_nodes`.
+_Wanted = tuple[Callable[[], list[Use]], list[Feature], bool]
 
 
 def _wanted(module: nn.Module, ids: Any) -> Iterator[_Wanted]:
-    """The lookups of a module for these ids. Bags that the nodes pool cannot be prefetched."""
+    """The lookups of a module for these ids."""
     if isinstance(module, TableModule):
         if features := module._features_to_prefetch(ids):
-            yield module._uses, features
+            yield module._uses, features, False
     elif isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
         yield from lookups.to_prefetch(module, ids)
-    elif (adapter := torchrec_adapter()) and (bags := adapter.ids_of(module, ids)) is not None:
-        for bag, own in bags:
-            yield from lookups.to_prefetch(bag, own)
+    elif (adapter := torchrec_adapter()) and (bags := adapter.inputs_of(module, ids)) is not None:
+        for arguments in bags:
+            yield from lookups.to_prefetch(*arguments)
     else:
         raise TypeError(
             f"the ids are for a {type(module).__name__}: name the embeddings or collections in it"
         )
 
 
-def add_ids(
-    prefetch: Prefetch, model: nn.Module, ids: IdsByModule, is_sure: Callable[[Use], bool]
-) -> None:
-    """Adds the ids of some modules. Missing rows are created early only for a table of which it
-    `is_sure` that all these ids are looked up."""
+def add_ids(prefetch: Prefetch, model: nn.Module, ids: IdsByModule, create_early: bool) -> None:
+    """Adds the ids of some modules. `create_early` is that of `prefetch`."""
     if not isinstance(ids, Mapping):
         raise TypeError(f"ids has returned {ids!r:.60}: return a dict of the ids by module name")
     for name, own in ids.items():
@@ -53,24 +55,29 @@ def add_ids(
         except AttributeError:
             line = f"ids has returned {name!r}, which is no module of the model"
             raise ValueError(f"{line}: use the names of its named_modules()") from None
-        for make_uses, features in _wanted(unwrapped(module), own):
+        for make_uses, features, at_nodes in _wanted(unwrapped(module), own):
             uses = make_uses()
-            if not all(use.source.is_in_place for use in uses):
-                prefetch.add(uses, features, functools.partial(_creates, make_uses, is_sure))
+            if all(use.source.is_in_place for use in uses):
+                continue
+            if prefetches.pools_at_nodes(features, at_nodes):
+                prefetch.pooled.append((uses, features))
+            else:
+                prefetch.add(uses, features, functools.partial(_creates, make_uses, create_early))
 
 
-def _creates(make_uses: Callable[[], list[Use]], is_sure: Callable[[Use], bool]) -> bool:
-    creating = [use for use in make_uses() if use.inserts]
-    return bool(creating) and all(map(is_sure, creating))
+def _creates(make_uses: Callable[[], list[Use]], create_early: bool) -> bool:
+    return create_early and any(use.inserts for use in make_uses())
 
 
+@dataclasses.dataclass(eq=False)
 class _Batches(Generic[B]):
-    def __init__(
-        self, model: nn.Module, batches: Iterable[B], ids: Callable[[B], IdsByModule]
-    ) -> None:
-        self._model, self._batches, self._ids = model, batches, ids
-        #: The tables whose lookups have created the rows of exactly the ids of the last batch.
-        self._confirmed: set[object] = set()
+    _model: nn.Module
+    _batches: Iterable[B]
+    _ids: Callable[[B], IdsByModule]
+    _create_early: bool
+    #: The batches in a row whose rows no lookup has taken.
+    _unused = 0
+    _has_warned = False
 
     def __len__(self) -> int:
         return len(self._batches)  # type: ignore[arg-type]
@@ -97,24 +104,27 @@ class _Batches(Generic[B]):
     def _with_prefetches(self) -> Iterator[tuple[B, Prefetch]]:
         for batch in self._batches:
             prefetch = Prefetch()
-            add_ids(prefetch, self._model, self._ids(batch), self._is_confirmed)
+            add_ids(prefetch, self._model, self._ids(batch), self._create_early)
             prefetch.watch()
             yield batch, prefetch
 
-    def _is_confirmed(self, use: Use) -> bool:
-        return use.source.identity in self._confirmed
-
     def _end(self, prefetch: Prefetch) -> None:
-        for table, rows in prefetch.tables.items():
-            if rows.was_read or not rows.inserted.all():
-                self._confirmed.discard(table)
-            elif len(rows.keys):
-                self._confirmed.add(table)
+        self._unused = 0 if prefetch.is_used else self._unused + 1
+        if self._unused == UNUSED_MAX and not self._has_warned:
+            self._has_warned = True
+            why = "no lookup has had the ids that its function `ids` has returned for that module"
+            if not prefetch.tables:
+                why = "its modules have no tables, read them in place, or have pool_at_nodes"
+            logging.getLogger("mneme").warning("prefetch does nothing, because %s", why)
         prefetch.close()
 
 
 def prefetch(
-    model: nn.Module, batches: Iterable[B], ids: Callable[[B], IdsByModule]
+    model: nn.Module,
+    batches: Iterable[B],
+    ids: Callable[[B], IdsByModule],
+    *,
+    create_early: bool = False,
 ) -> Iterable[B]:
     """Gives the same batches, and pulls the rows of each while the one before it is trained.
 
@@ -124,7 +134,11 @@ def prefetch(
     Training ends with the same bits as without it. The first lookup of a batch pulls the rows again
     that any rank has pushed meanwhile. A lookup of ids that `ids` has left out pulls by itself.
     It takes each batch from `batches` one step early.
+
+    A lookup that must create rows of a hashed table pulls those by itself. With `create_early=True`
+    a batch's first lookup creates them for all modules that are being trained, even for ids that
+    the batch then does not look up.
     """
     if not isinstance(model, nn.Module) or not callable(ids):
         raise TypeError("call prefetch(model, batches, ids), where ids is a function of a batch")
-    return _Batches(unwrapped(model), batches, ids)
+    return _Batches(unwrapped(model), batches, ids, create_early)

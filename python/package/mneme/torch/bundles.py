@@ -34,6 +34,7 @@ from mneme.torch import (
     places,
     private,
     requests,
+    streams,
 )
 from mneme.torch import weights as stored
 from mneme.torch.attached.models import attach, wrap_requests
@@ -282,6 +283,7 @@ class Served(Generic[M]):
         with contextlib.suppress(IndexError):  # `close` may run beside the follower
             while len(self._models) > keep:
                 requests.release(self._models.pop(0))
+        streams.release_graphs()
 
     def _closed(self) -> InvalidError:
         return InvalidError(f"the served model '{self._name}' is closed: call serve again")
@@ -380,6 +382,9 @@ def serve(
     one pull for each. If it computes its ids, give `ids`: it takes the arguments of `forward`, and
     returns the ids by module, as the function of `prefetch` does.
 
+    Ids on the model's GPU are looked up on its stream, so a CUDA graph can capture a request. The
+    graph keeps that version. After its replays, call `check_graphs`.
+
     A version that has no dense weights needs `weights`: a `state_dict`, or a function that returns
     that of a version. They are checked against the version's checksum, if it has one.
 
@@ -408,7 +413,7 @@ def serve(
 
     def add_ids(prefetch: Any, model: nn.Module, /, *arguments: Any, **named: Any) -> None:
         assert ids is not None
-        batches.add_ids(prefetch, model, ids(*arguments, **named), lambda _: False)
+        batches.add_ids(prefetch, model, ids(*arguments, **named), False)
 
     def load(version: BundleVersion) -> tuple[nn.Module, Any]:
         with torch.cuda.device(gpu), contextlib.ExitStack() as undo:
@@ -495,7 +500,8 @@ def _load(
                 f"the model reads table '{source.name}', which is not of {about}: let build take "
                 "the version, and give the module version[NAME]"
             )
-        source.padding_row = more.get(_MORE + place, source.padding_row).clone()
+        row = more.get(_MORE + place, source.padding_row).clone()
+        source.padding_row = row.pin_memory() if device.type == "cuda" else row  # for CUDA graphs
 
     wanted = modules.dense_state_dict(model)
     if _LEFT_OUT in metadata:

@@ -166,11 +166,20 @@ class EmbeddingBagCollection(TableModule):
         keys, is_jagged = self._keys(features), not isinstance(features, Mapping)
         if is_jagged:
             names = list(features.keys())
-            features = dict(zip(names, _split(self._jagged(features), len(names))))
+            jagged = self._jagged(features)
+            # TorchRec's input knows its numbers of ids, so the host need not wait for the GPU.
+            if getattr(jagged.values, "is_cuda", False) and hasattr(features, "length_per_key"):
+                parts, is_jagged = (
+                    _split_tensors(jagged, len(names), features.length_per_key()),
+                    False,
+                )
+            else:
+                parts = list(_split(jagged, len(names)))
+            features = dict(zip(names, parts))
         found = []
         for name, (at, mode) in self._pooling.items():
             ids, offsets, weights = _arguments(features[keys[name]])
-            ids = self.sources[at].ids_of_bags(ids)
+            ids = self.sources[at].ids(ids)
             found.append(bags_of(f"feature '{name}'", at, mode, ids, offsets, weights, is_jagged))
         return found
 
@@ -201,11 +210,11 @@ def _split(jagged: Jagged, keys: int) -> Iterator[tuple[Any, ...]]:
         yield values[ids], own, None if weights is None else weights[ids]
 
 
-def _split_tensors(jagged: Jagged, keys: int) -> list[tuple[Any, ...]]:
+def _split_tensors(jagged: Jagged, keys: int, counts: Any = None) -> list[tuple[Any, ...]]:
     """The ids, offsets and weights of each key, by operators that a compiler can trace."""
     lengths = jagged.lengths
     lengths = lengths.split(jagged.bags) if jagged.bags else lengths.view(keys, -1).unbind()
-    counts = torch.stack([own.sum() for own in lengths]).tolist()
+    counts = counts or torch.stack([own.sum() for own in lengths]).tolist()
     weights = [None] * keys if jagged.weights is None else jagged.weights.split(counts)
     offsets = [own.cumsum(0) - own for own in lengths]
     return list(zip(jagged.values.split(counts), offsets, weights))

@@ -7,6 +7,7 @@
 | combine | one call into Rust pools them, and without a prefetch also reads them; or `on_device` |
 | gradient | one more call sums the gradients by key, unless the GPU has done that |
 
+A served model's ids on a GPU never reach the host: `streams` submits and waits there.
 Nothing is pushed here. The sums go to a weight's `grad`, or to the optimizer that has the table.
 """
 
@@ -21,12 +22,20 @@ import torch
 from torch.autograd import forward_ad
 
 from mneme import _mneme
-from mneme.torch import prefetches, private, requests
+from mneme.torch import on_device, prefetches, private, requests
 from mneme.torch.gradients import Arriving, Keys, Part, SparseRows
-from mneme.torch.lookup import Feature, Use
-from mneme.torch.on_device import Distinct
+from mneme.torch.lookup import Feature, Use, on_host
 from mneme.torch.prefetches import Prefetch
-from mneme.torch.tensors import all_to_device, in_memory, shared_array, staging, to_host
+from mneme.torch.pushes import unfinished
+from mneme.torch.tensors import (
+    HOST,
+    all_to_device,
+    all_to_host,
+    in_memory,
+    refuse_captured_lookup,
+    shared_array,
+    staging,
+)
 
 #: Makes the `grad` of a weight from its table's sums, with the device and dtype of a tensor.
 ToGradient = Callable[[Part, torch.Tensor], torch.Tensor]
@@ -58,31 +67,39 @@ def look_up(
         is_trained |= use.is_trained
         inserts |= use.inserts
         is_in_place &= use.source.is_in_place
-    weights: list[Any] = []
-    learned: dict[int, torch.Tensor] = {}
+    has_weights, on_gpu, indexed = False, 0, None
     for feature in features:
-        if feature.weights is not None:
-            weights, learned = _weights(features)
-            break
-    is_joined = is_joined and not learned
+        has_weights |= feature.weights is not None
+        on_gpu += type(feature.ids) is not np.ndarray and feature.ids.is_cuda
+    is_cuda = device != HOST and like.is_cuda
+    if on_gpu or is_cuda:
+        is_there = on_gpu == len(features) and all(own.ids.device == device for own in features)
+        is_there = is_there and not private.is_transformed()
+        only_reads = is_there and not (is_trained or inserts)
+        if only_reads and (found := on_device.on_stream(uses, features, like, at_nodes, shape)):
+            return list(found)
+        refuse_captured_lookup()
+        if is_there and is_trained and _may_combine_there(features, like, True, at_nodes):
+            indexed = on_device.distinct_on_gpu(uses, features, like)
+        features = on_host(features) if indexed is None else indexed.selected
+    weights, learned = _weights(features) if has_weights and indexed is None else ([], {})
+    is_joined = is_joined and not (learned or indexed)
 
     outputs = rows = None
     if prefetched or prefetches.current:
         rows = prefetches.take([*prefetched, *prefetches.current], uses, features, at_nodes)
+    for use in uses if unfinished and rows is None else ():
+        use.source.wait_for_step()
     request = None if is_in_place or rows is not None else requests.current()
     if request is not None and not private.is_transformed():
         needs_rows = bool(is_trained or inserts or weights)
         outputs, rows = request.read(uses, features, at_nodes, device, needs_rows, given)
-    distinct = None
     if outputs is None:
-        if (
-            like.is_cuda
-            and not weights
-            and _may_combine_there(features, like, is_trained, at_nodes)
-        ):
-            distinct = Distinct.of(uses, features, dtype.itemsize)
-        if distinct is not None:
-            features, is_joined = distinct.features, False
+        if is_cuda and not (weights or indexed):
+            if _may_combine_there(features, like, is_trained, at_nodes):
+                indexed = on_device.distinct_on_host(uses, features, like)
+            if indexed is not None:
+                features, is_joined = indexed.selected, False
         if is_joined:
             dim = sum([uses[own.source].dim for own in features])
             outputs = [staging(features[0].bags, dim, device)]
@@ -95,12 +112,16 @@ def look_up(
                     use.source.is_in_place = prefetches.was_in_place(batch)
             if inserts:
                 prefetches.note_created(uses, features)
+    elif is_trained:  # the nodes have pooled the bags, and the backward pass needs only their ids
+        keys = _mneme.keys_to_pull(uses, features)
+        zeros = [np.zeros((len(own), use.dim), np.float32) for own, use in zip(keys, uses)]
+        batch = _mneme.look_up(uses, features, [], [*map(torch.empty_like, outputs)], zeros)
     elif is_joined:
         outputs = [torch.cat(outputs, 1)]
 
-    if shape is not None and distinct is None:
+    if shape is not None and indexed is None:
         outputs[0].resize_(shape)
-    if dtype is not torch.float32 or not like.is_cpu:
+    if dtype is not torch.float32 or device != HOST:
         outputs = all_to_device(outputs, device, dtype)
     if learned:
         for group in _groups(uses, features, learned):
@@ -111,10 +132,9 @@ def look_up(
     elif is_trained:
         group = [0] if len(outputs) == 1 else next(iter(_groups(uses, features, ())))
         node = _Node(batch, uses, features, group, to_gradient)
-        if distinct is not None:
-            node.is_shared = True
+        node.is_shared = indexed is not None
         node.record(outputs, like, ())
-    return outputs if distinct is None else distinct.combine(uses, outputs, shape)
+    return outputs if indexed is None else indexed.combine(outputs, shape)
 
 
 def _may_combine_there(
@@ -145,7 +165,7 @@ def _weights(features: list[Feature]) -> tuple[list[Any], dict[int, torch.Tensor
     return arrays, learned
 
 
-def _starts(feature: Feature) -> Keys:
+def _starts(feature: Feature) -> Any:
     """The start of each bag. It is a copy, because the caller may change its offsets."""
     if feature.offsets is None:
         return np.arange(feature.bags) * (len(feature.ids) // max(feature.bags, 1))
@@ -227,10 +247,10 @@ class _Node:
         if self.starts and any(map(private.is_batched, gradients)):
             return None, *map(self._of_batched, self.group, gradients)
 
-        if like.is_cuda and not self.starts:
+        if not self.starts and like.is_cuda:
             parts = self._arriving(given, like)
         else:
-            parts, of_weights = self._sums(given[:])
+            parts, of_weights = self._sums(given)
         of_leaf = None
         if self.has_leaf and self.to_gradient is None:
             self.parts, of_leaf = parts, torch.empty(0, dtype=torch.float32, device="cpu")
@@ -242,20 +262,19 @@ class _Node:
 
     def _sums(self, gradients: list[Any]) -> tuple[list[Any], list[Any]]:
         """The sums of each table, and the gradients of each feature's weights."""
+        matrices = gradients[:]
         for at, own in enumerate(gradients):
             if own is not None:
-                own = own if own.is_cpu else to_host(own)
-                gradients[at] = in_memory(own if own.ndim == 2 else own.reshape(-1, own.shape[-1]))
-        sums, of_weights = self.batch.backward(gradients)
+                matrices[at] = in_memory(own if own.ndim == 2 else own.reshape(-1, own.shape[-1]))
+        sums, of_weights = self.batch.backward(matrices)
         return [own and SparseRows(*own) for own in sums], of_weights
 
     def _arriving(self, gradients: list[Any], like: torch.Tensor) -> list[Any]:
         """The sums of each table, which are made when the gradients have come from the GPU."""
-        copies = [None if own is None else to_host(own, waits=False) for own in gradients]
+        copies, stream = all_to_host(gradients, like.device)
         sums = functools.cache(lambda: self._sums(copies)[0])
         is_joined = len(copies) == 1
         reached = {own for at, own in enumerate(self.tables) if is_joined or copies[at] is not None}
-        stream = torch.accelerator.current_stream(like.device)
         return [
             Arriving(stream, sums, at) if at in reached and use.is_trained else None
             for at, use in enumerate(self.uses)

@@ -6,7 +6,6 @@ Nothing here waits for a GPU, so nothing here may depend on the values of a tens
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import threading
 import weakref
@@ -16,9 +15,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from mneme import arrays, device, engram, gpu
+from mneme import arrays, engram, gpu
 from mneme.errors import OutOfRangeError, UnsupportedError
-from mneme.torch import private
+from mneme.torch import private, streams
 
 #: A new lookup object tests itself, which takes long. So even the first has room for these tokens.
 _TOKENS_MIN = 256
@@ -350,10 +349,4 @@ def _stamp(tokens: torch.Tensor) -> tuple[int, int] | None:
 
 
 def _capture_of(stream: torch.cuda.Stream) -> int | None:
-    """The id of the capture that a stream is part of. torch tells only whether there is one."""
-    if not stream.cuda_stream:
-        return None
-    status, number = ctypes.c_int(), ctypes.c_uint64()
-    handle, found = ctypes.c_void_p(stream.cuda_stream), map(ctypes.byref, (status, number))
-    device._succeeds("cuStreamGetCaptureInfo_v2", handle, *found, None, None, None)
-    return number.value if status.value else None
+    return streams.capture_of(stream)[0]

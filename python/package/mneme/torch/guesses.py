@@ -6,6 +6,7 @@ All that is learnt here affects only the speed: a lookup compares its ids with t
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -14,7 +15,7 @@ import torch
 
 from mneme import arrays
 from mneme.torch.gradients import Keys
-from mneme.torch.lookup import integers
+from mneme.torch.lookup import integers, is_readable
 from mneme.torch.tensors import shared_array
 
 #: The most values of a request that are searched, their deepest nesting, and their largest size.
@@ -114,18 +115,22 @@ def _open(value: Any) -> Any:
         return {"around": _around(value.given), **dict(enumerate(f.ids for f in value.features))}
     if type(value) in (int, str):
         return _open(np.array([value], object if type(value) is str else None))
-    if isinstance(value, dict):
-        return dict(value)
     if isinstance(value, (list, tuple)):
         return _open_sequence(value)
     kind = type(value)
-    if hasattr(kind, "lengths") and hasattr(kind, "keys"):
+    if hasattr(kind, "lengths") and hasattr(kind, "keys") and not isinstance(value, dict):
         return _open_jagged(value)
     if hasattr(kind, "__array__") and not isinstance(value, torch.Tensor):
         return _open(np.atleast_1d(np.asarray(value)))
-    if dataclasses.is_dataclass(kind):
-        return {own.name: getattr(value, own.name) for own in dataclasses.fields(kind)}
-    return None if callable(value) else dict(vars(value))
+    return _fields(value)
+
+
+def _fields(value: Any) -> dict[Any, Any] | None:
+    if isinstance(value, dict):
+        return dict(value)
+    if dataclasses.is_dataclass(kind := type(value)):
+        return {own.name: getattr(value, own.name, None) for own in dataclasses.fields(kind)}
+    return None if callable(value) else dict(getattr(value, "__dict__", ()))
 
 
 class _Strings(NamedTuple):
@@ -168,6 +173,49 @@ def _around(ids: Any) -> torch.Tensor | None:
     width = ids.numel() if ids.is_contiguous() and len(ids) > 1 else ids.stride(0)
     is_part = width and size > ids.numel() and not size % width
     return ids.as_strided((size // width, width), (width, 1), 0) if is_part else None
+
+
+#: The position of a tensor among those of `tensors_on_gpu`, and the slices that lead to a part.
+Place = tuple[int, tuple[slice, ...]]
+
+
+def tensors_on_gpu(value: Any, depth: int = 0) -> list[torch.Tensor]:
+    """The tensors of ids on a GPU within some arguments. Their values are not read."""
+    if isinstance(value, torch.Tensor):
+        return [value] if value.is_cuda and is_readable(value) else []
+    if hasattr(type(value), "length_per_key") and tensors_on_gpu(value.values()):
+        value = [own.values() for own in value.to_dict().values()]
+    elif not isinstance(value, (list, tuple)):
+        value = (_fields(value) or {}).values()
+    parts = itertools.islice(value, VALUES_MAX if depth < DEPTH_MAX else 0)
+    return [own for part in parts for own in tensors_on_gpu(part, depth + 1)]
+
+
+def place_of(ids: torch.Tensor, tensors: list[torch.Tensor]) -> Place | None:
+    """Finds ids by their addresses: as one of the tensors, or as a slice along one of its axes."""
+    wanted = _extent(ids)
+    for at, whole in enumerate(tensors):
+        if (extent := _extent(whole)) == wanted:
+            return at, ()
+        for axis in range(whole.ndim) if extent[0] <= wanted[0] <= extent[1] else ():
+            first = (wanted[0] - extent[0]) // whole.itemsize // max(whole.stride(axis), 1)
+            width = ids.numel() * whole.shape[axis] // max(whole.numel(), 1)
+            cut = (*[slice(None)] * axis, slice(first, first + width))
+            if _extent(whole[cut]) == wanted:
+                return at, cut
+    return None
+
+
+def at_place(place: Place, tensors: list[torch.Tensor]) -> torch.Tensor | None:
+    """The reverse of `place_of`, for the tensors of another request."""
+    at, cut = place
+    return tensors[at][cut] if at < len(tensors) and tensors[at].ndim >= len(cut) else None
+
+
+def _extent(tensor: torch.Tensor) -> tuple[int, int, int]:
+    """The addresses of its first and last elements, and their number."""
+    last = sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride()))
+    return tensor.data_ptr(), tensor.data_ptr() + last * tensor.itemsize, tensor.numel()
 
 
 class Guess(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import warnings
 import weakref
@@ -12,9 +13,9 @@ import numpy as np
 import torch
 
 from mneme import _mneme, arrays, writes
-from mneme.table import Table, checked_table
+from mneme.table import Table, checked_table, note_initializing_pulls
 from mneme.torch.gradients import Gradient, Keys, Part
-from mneme.torch.pushes import unfinished
+from mneme.torch.pushes import new_tuple, unfinished
 from mneme.torch.tensors import to_host
 
 #: This many backward passes without a step are taken for a forgotten `step`, not for accumulation.
@@ -53,11 +54,12 @@ class Feature(NamedTuple):
     source: int
     #: A mode of pooling, or "select" for the row of each id.
     mode: str
-    #: A one-dimensional array. Bags without weights may also have a tensor that `is_readable`.
+    #: A one-dimensional array, or a tensor of any shape: on a GPU, or of bags without weights.
     ids: Any
     bags: int
     #: The start of each bag, and perhaps the end of the last. Without it they are equally long.
-    offsets: Keys | None = None
+    #: It is an array, unless the ids are on a GPU.
+    offsets: Any = None
     weights: Any = None
 
 
@@ -73,8 +75,31 @@ def integers(given: Any) -> Keys:
 
 
 def is_readable(ids: Ids) -> bool:
-    """Whether Rust reads these ids from their tensor, which saves making an array of them."""
-    return type(ids) is torch.Tensor and ids.is_cpu and ids.dtype in _INTEGERS
+    """Whether Rust or a GPU reads these ids from their tensor, which saves making an array."""
+    return type(ids) is torch.Tensor and ids.dtype in _INTEGERS and (ids.is_cpu or ids.is_cuda)
+
+
+def each_id(source: int, ids: Any) -> Feature:
+    """The feature that selects the row of each id in an array or tensor."""
+    if type(ids) is not np.ndarray:
+        if ids.is_cuda and is_readable(ids):
+            return Feature("the input", source, "select", ids, ids.numel())
+        ids = integers(ids)
+    return Feature("the input", source, "select", ids.ravel(), ids.size)
+
+
+def on_host(features: list[Feature]) -> list[Feature]:
+    """The same features without tensors on a GPU, from which one copy brings all."""
+    given = [own for feature in features for own in (feature.ids, feature.offsets)]
+    if not (tensors := [own.reshape(-1) for own in given if getattr(own, "is_cuda", False)]):
+        return features
+    joined = (
+        torch.cat([own.to(tensors[0].device) for own in tensors]) if tensors[1:] else tensors[0]
+    )
+    copies = iter(np.split(integers(joined), np.cumsum([len(own) for own in tensors])))
+    arrays = [next(copies) if getattr(own, "is_cuda", False) else own for own in given]
+    pairs = zip(features, arrays[::2], arrays[1::2])
+    return [own._replace(ids=ids, offsets=offsets) for own, ids, offsets in pairs]
 
 
 def bags_of(
@@ -88,13 +113,15 @@ def bags_of(
         )
     if isinstance(ids, np.ndarray):
         ids = ids.ravel()
-    elif weights is not None:
+    elif weights is not None and ids.is_cpu:
         ids = integers(ids).ravel()
     if offsets is None:
-        return Feature(name, source, mode, ids, shape[0], None, weights)
-    offsets = integers(offsets)
+        return new_tuple(Feature, (name, source, mode, ids, shape[0], None, weights))
+    if type(ids) is np.ndarray or ids.is_cpu or not is_readable(offsets):
+        offsets = integers(offsets)
     if offsets.ndim != 1 or len(offsets) < has_end:
-        raise ValueError(f"{name} has offsets of shape {offsets.shape}: give one for each bag")
+        shape = tuple(offsets.shape)
+        raise ValueError(f"{name} has offsets of shape {shape}: give one for each bag")
     if not len(offsets):  # no bags, so they end before the first id
         offsets, has_end = np.zeros(1, np.int64), True
     return Feature(name, source, mode, ids, len(offsets) - has_end, offsets, weights)
@@ -118,6 +145,8 @@ class Source:
     size = 0
     #: Each element of the row that a key without one reads as, if that is known exactly.
     default: float | None = None
+    #: Whether the order of a push's keys may decide which of them get rows.
+    has_limits = False
 
     def __init__(self, table: Table, padding_idx: int | str | None) -> None:
         described = checked_table(table)._shape()
@@ -130,6 +159,7 @@ class Source:
         #: The number of rows of a dense table.
         self.rows: int | None = described["rows"] if described["kind"] == "dense" else None
         self.is_sealed: bool = described["state"] == "sealed"
+        self.has_limits = any(map(described.get, ("admit_after", "max_rows", "max_bytes")))
         #: The table's optimizer, and its options, which are empty if there is none.
         self.rule: str = described["optimizer"]["name"]
         self.options: dict[str, Any] = described["optimizer"]["options"]
@@ -147,11 +177,18 @@ class Source:
         self.__dict__.update(state)
         self._register()
 
+    @functools.cached_property
+    def gets_rows(self) -> bool:
+        """Whether a lookup can create rows."""
+        return self.rows is None and not self.is_sealed
+
     def _register(self) -> None:
         # `torch.compile` cannot read the name from the table, which is a native object.
         self.name: str = self.table.name
         self.short_name = self.table._short_name
         writes.follow(self.short_name, self)
+        if self.gets_rows:
+            note_initializing_pulls()
         self.handle = str(next(_handles))
         by_handle[self.handle] = self
 
@@ -168,8 +205,11 @@ class Source:
             raise ValueError(f"padding_idx {key} is not among the {self.rows} rows of {self.table}")
         return key if self.rows is None else key % self.rows
 
-    def ids(self, given: Ids) -> Keys:
-        """Ids as an array in host memory. A hashed table of integers takes strings as hashes."""
+    def ids(self, given: Ids) -> Any:
+        """Ids as an array, or as a tensor that `is_readable`. A hashed table of integers takes
+        strings as their hashes."""
+        if is_readable(given) and not self.has_strings:
+            return given
         if isinstance(given, torch.Tensor) and not self.has_strings:
             is_usual = given.dtype in _INTEGERS
             return integers(given) if is_usual else arrays.keys(to_host(given)).view(np.int64)
@@ -188,10 +228,6 @@ class Source:
             return arrays.string_keys(given)
         return arrays.keys(given).view(np.int64)
 
-    def ids_of_bags(self, given: Ids) -> Any:
-        """Ids as `bags_of` takes them."""
-        return given if is_readable(given) and not self.has_strings else self.ids(given)
-
     def is_padding(self, ids: Any) -> Any:
         """Which ids of an array or tensor are padding."""
         found = ids == self.padding
@@ -199,8 +235,12 @@ class Source:
 
     def wait_for_step(self) -> None:
         """Finishes a step of the table that overlaps what follows it."""
-        if pusher := unfinished.get(self.identity):
+        if unfinished and (pusher := unfinished.get(self.identity)):
             pusher.flush()
+
+    def plain_use(self) -> Use:
+        """How a lookup without padding reads the table."""
+        return Use(self, self.table, self.dim, None, None, False, False)
 
     def use(self, is_training: bool) -> Use:
         """How a lookup uses the table now. In training, missing rows are created."""
@@ -212,22 +252,20 @@ class Source:
             padding = [own for own in (self.padding, self.negative_padding) if own is not None]
             row = None if self.pulls_padding else self.padding_row.numpy()
         table = self.table._without_staleness() if changes else self.table
-        return Use(self, table, self.dim, padding, row, changes and self.rows is None, is_trained)
+        inserts = changes and self.rows is None
+        return new_tuple(Use, (self, table, self.dim, padding, row, inserts, is_trained))
 
     def collect(self, sums: Part) -> None:
         """Takes the gradient of a lookup after a backward pass."""
-        if self.gradient is None:
+        if (gradient := self.gradient) is None:
             warnings.warn(
                 f"table '{self.table.name}' is not trained: make a mneme.torch.Optimizer of the "
                 "model, or give its module freeze=True",
                 stacklevel=1,
             )
-        else:
-            self.gradient.new.add([sums])
-            self.gradient.watch.on_gradient(self.name)
-            self._count_pass(self.gradient)
-
-    def _count_pass(self, gradient: Gradient) -> None:
+            return
+        gradient.new.add([sums])
+        gradient.watch.on_gradient(self.name)
         gradient.passes += gradient.begins_pass
         gradient.begins_pass = False
         if gradient.passes >= PASSES_PER_STEP_MAX and not gradient.has_warned:

@@ -17,10 +17,9 @@ from mneme.errors import MnemeError
 from mneme.status import Status
 from mneme.table import Table
 from mneme.torch import engine, operators, private
-from mneme.torch.lookup import Feature, Ids, Source, Use, bags_of
+from mneme.torch.lookup import Feature, Ids, Source, Use, bags_of, each_id, on_host
 from mneme.torch.pooling import Pulled, checked_mode, pool
 from mneme.torch.prefetches import Prefetch
-from mneme.torch.pushes import unfinished
 
 M = TypeVar("M", bound="_OneTable")
 F = TypeVar("F", bound=Callable[..., None])
@@ -73,24 +72,6 @@ def dense_state_dict(model: torch.nn.Module) -> dict[str, Any]:
         return dict(model.state_dict())
 
 
-@functools.cache
-def _freeze_with_parents() -> None:
-    """Extends torch's `requires_grad_`, which reaches only parameters. An empty parameter in each
-    module would change the state of the dense optimizer, so that its checkpoints would not load."""
-    plain = torch.nn.Module.requires_grad_
-
-    @functools.wraps(plain)
-    def requires_grad_(self: torch.nn.Module, requires_grad: bool = True) -> Any:
-        for _, module in table_modules(self):
-            if not (requires_grad or module.freeze):
-                module.freeze = module._is_frozen_by_parent = True
-            elif requires_grad and module._is_frozen_by_parent:
-                module.freeze = module._is_frozen_by_parent = False
-        return plain(self, requires_grad)
-
-    torch.nn.Module.requires_grad_ = requires_grad_
-
-
 class TableModule(torch.nn.Module):
     """A module whose rows are in tables. They are not among its parameters."""
 
@@ -113,7 +94,6 @@ class TableModule(torch.nn.Module):
         dtype: torch.dtype | None,
     ) -> None:
         super().__init__()
-        _freeze_with_parents()
         self.sources = list(sources)
         #: A frozen module creates no rows and has no gradients, as one in `eval()` mode.
         self.freeze = freeze
@@ -126,6 +106,14 @@ class TableModule(torch.nn.Module):
         self.freeze, self._is_unfrozen = not requires_grad, requires_grad
         self._is_frozen_by_parent = False
         return self
+
+    def named_modules(self, *arguments: Any, **options: Any) -> Any:
+        """A parent's `requires_grad_` passes here on its way to the parameters. An empty parameter
+        would change the state of the dense optimizer, so that its checkpoints would not load."""
+        wanted = None if torch.compiler.is_dynamo_compiling() else private.requires_grad_of_caller()
+        if wanted is not None and (self._is_frozen_by_parent if wanted else not self.freeze):
+            self.freeze = self._is_frozen_by_parent = not wanted
+        return super().named_modules(*arguments, **options)
 
     def named_parameters(
         self, prefix: str = "", recurse: bool = True, remove_duplicate: bool = True
@@ -191,8 +179,6 @@ class TableModule(torch.nn.Module):
     def _by_engine(
         self, features: list[Feature], like: torch.Tensor, **options: Any
     ) -> list[torch.Tensor]:
-        for source in self.sources if unfinished else ():
-            source.wait_for_step()
         uses, prefetched = self._uses(), self._prefetched
         outputs = engine.look_up(
             uses, features, like, self.pool_at_nodes, prefetched=prefetched, **options
@@ -210,10 +196,8 @@ class TableModule(torch.nn.Module):
 
     def _weigh_by_torch(self, features: list[Feature]) -> list[torch.Tensor]:
         """Under `vmap` Rust cannot read weights. It then gives the row of each weighted id."""
-        plain = [
-            own if own.weights is None else Feature(*own[:2], "select", own.ids, len(own.ids))
-            for own in features
-        ]
+        features = on_host(features)
+        plain = [own if own.weights is None else each_id(own.source, own.ids) for own in features]
         like = self._like.float()
         outputs = self._by_engine(plain, like)
         for at, (_, source, mode, ids, bags, offsets, weights) in enumerate(features):
@@ -232,6 +216,7 @@ class TableModule(torch.nn.Module):
 
     def _prefetch(self, input: Any) -> None:
         if not (features := self._features_to_prefetch(input)):
+            warnings.warn("prefetch does nothing for bags that the nodes pool", stacklevel=3)
             return
         prefetch = Prefetch()
         prefetch.is_for_one_lookup = True
@@ -294,6 +279,7 @@ def set_retention(source: Source, options: Mapping[str, Any]) -> Source:
         raise TypeError(f"unexpected keyword argument '{unknown[0]}'")
     if options:
         source.table.set(**options)
+        source.has_limits = True
     return source
 
 
@@ -381,10 +367,7 @@ class _OneTable(TableModule):
         self._prefetch(input)
 
     def _features_to_prefetch(self, input: Ids) -> list[Feature]:
-        return [] if self.pool_at_nodes else self._each_id(self.sources[0].ids(input))
-
-    def _each_id(self, ids: Any) -> list[Feature]:
-        return [Feature("the input", 0, "select", ids.ravel(), ids.size)]
+        return [] if self.pool_at_nodes else [each_id(0, self.sources[0].ids(input))]
 
     def _pull_by_operator(self, ids: torch.Tensor) -> Pulled:
         rows, index, padding = operators.pull(self.sources, [ids.reshape(-1)], self._like.device)[0]
@@ -482,7 +465,7 @@ class Embedding(_OneTable):
                     f"'{source.name}' is not zero: if the model was trained with that row, leave "
                     "padding_idx out here, or serve it with mneme.torch.attach"
                 )
-        return self._look_up(self._each_id(ids), shape=(*ids.shape, source.dim), given=input)[0]
+        return self._look_up([each_id(0, ids)], shape=(*ids.shape, source.dim), given=input)[0]
 
 
 class EmbeddingBag(_OneTable):
@@ -529,10 +512,9 @@ class EmbeddingBag(_OneTable):
     def _forward(self, input: Ids, offsets: Any, weights: Any) -> torch.Tensor:
         self._refuse_tracing(input)
         source = self.sources[0]
-        ids = source.ids_of_bags(input) if weights is None else source.ids(input)
-        name = f"the input of table '{source.name}'"
-        if weights is not None and (shape := tuple(np.shape(weights))) != ids.shape:
-            raise ValueError(f"{name} has ids of shape {ids.shape} and weights of shape {shape}")
+        ids, name = source.ids(input), f"the input of table '{source.name}'"
+        if weights is not None and (shape := tuple(np.shape(weights))) != (own := tuple(ids.shape)):
+            raise ValueError(f"{name} has ids of shape {own} and weights of shape {shape}")
         bags = bags_of(name, 0, self.mode, ids, offsets, weights, self.include_last_offset)
         return self._look_up([bags])[0]
 

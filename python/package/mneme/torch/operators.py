@@ -15,7 +15,7 @@ import torch
 
 from mneme.client import Client, connect
 from mneme.torch import engine
-from mneme.torch.lookup import Feature, Source, Use, by_handle
+from mneme.torch.lookup import Source, by_handle, each_id
 from mneme.torch.pooling import Pulled
 
 #: It precedes the handles in a program that may be saved, where they must match no other process's.
@@ -46,10 +46,7 @@ def _open(name: str) -> Source:
 def _source(name: str, handle: str) -> Source:
     """The table of the module that was traced, if that is in this process."""
     source = by_handle.get(handle.removeprefix(_PROCESS))
-    if source is None or source.name != name:
-        return _open(name)
-    source.wait_for_step()
-    return source
+    return _open(name) if source is None or source.name != name else source
 
 
 @torch.library.custom_op(
@@ -62,13 +59,9 @@ def _lookup(
     ids: list[torch.Tensor], tables: str, handles: str, dims: list[int]
 ) -> list[torch.Tensor]:
     """`tables` and `handles` are joined by commas, because `jit.trace` takes no list of strings."""
-    uses: list[Use] = []
-    features = []
-    for source, own in zip(map(_source, tables.split(","), handles.split(",")), ids):
-        features.append(
-            Feature("the input", len(uses), "select", source.ids(own).ravel(), own.numel())
-        )
-        uses.append(Use(source, source.table, source.dim, None, None, False, False))
+    sources = list(map(_source, tables.split(","), handles.split(",")))
+    uses = [own.plain_use() for own in sources]
+    features = [each_id(at, own.ids(ids[at])) for at, own in enumerate(sources)]
     found = engine.look_up(uses, features, ids[0].new_empty(0, dtype=torch.float32), given=ids[0])
     return [rows.to(own.device).view(*own.shape, dim) for rows, own, dim in zip(found, ids, dims)]
 
@@ -102,5 +95,5 @@ def pull(
 
 def with_padding(pulled: Pulled, row: torch.Tensor, is_padding: torch.Tensor) -> Pulled:
     """Makes some ids read the padding row, which comes first."""
-    rows = torch.cat([row.to(pulled.rows)[None], pulled.rows])
+    rows = torch.cat([row.to(pulled.rows, non_blocking=True)[None], pulled.rows])
     return Pulled(rows, torch.where(is_padding.to(rows.device), 0, pulled.index + 1), 0)

@@ -13,7 +13,7 @@ from mneme.torch.engram import Engram
 from mneme.torch.gradients import SparseRows
 from mneme.torch.modules import TableModule
 from mneme.torch.overlap import OverlappingPusher
-from mneme.torch.pushes import Push, Pusher
+from mneme.torch.pushes import Push, Pusher, new_tuple
 from mneme.torch.ranks import Ranks, is_distributed, push_together
 from mneme.torch.tensors import refuse_captured_step
 from mneme.torch.trained import Placeholder, TrainedTables
@@ -156,8 +156,10 @@ class Optimizer(torch.optim.Optimizer):
     def _check_gradients(self) -> None:
         for table in self._tables:
             name, total = table.shared.name, table.gradient.total
-            if any(source.gradient is not table.gradient for source in table.sources):
-                raise RuntimeError(f"a newer mneme.torch.Optimizer has taken table '{name}' over")
+            for source in table.sources:
+                if source.gradient is not table.gradient:
+                    line = f"a newer mneme.torch.Optimizer has taken table '{name}' over"
+                    raise RuntimeError(line)
             if self._tables.ranks is None and total is not None and not total.is_finite():
                 raise NotFiniteError(f"a gradient of table '{name}' is not finite: no step is made")
         if not self._tables.ranks_are_finite:
@@ -175,8 +177,8 @@ class Optimizer(torch.optim.Optimizer):
                 if scale is not None:
                     total = SparseRows(total.keys, total.values / float(scale))
                 step = steps if source.options.get("step") in ("caller", "catch_up") else None
-                lr = rates[trained.group]
-                pushes.append(Push(source.table, total.keys, total.array(), None, step, lr))
+                fields = source.table, total.keys, total.array(), None, step, rates[trained.group]
+                pushes.append(new_tuple(Push, fields))
         return pushes
 
     def flush(self) -> None:

@@ -20,8 +20,8 @@ from mneme import _mneme, green, writes
 from mneme.errors import MnemeError, UnavailableError
 from mneme.torch import fence
 from mneme.torch.gradients import Keys
-from mneme.torch.lookup import Feature, Use
-from mneme.torch.pushes import unfinished
+from mneme.torch.lookup import Feature, Use, each_id, on_host
+from mneme.torch.pushes import Push, unfinished
 from mneme.torch.tensors import HOST, staging
 
 #: The key in the ranks' store that counts their changes outside of steps.
@@ -56,25 +56,27 @@ def was_in_place(batch: _mneme.Batch) -> bool:
     return batch.is_in_place and not green.is_installed()
 
 
+def _never() -> bool:
+    return False
+
+
 class Rows:
     """Some rows of one table. Their keys are distinct and ascend."""
 
-    def __init__(self, use: Use, keys: Keys, creates: Callable[[], bool] | None) -> None:
+    def __init__(self, use: Use, keys: Keys, creates: list[Callable[[], bool]]) -> None:
         self.use = Use(use.source, use.table, use.dim, None, None, False, False)
         self.name, self.keys = use.source.short_name, keys
         self.values = np.empty((len(keys), use.dim), np.float32)
-        #: Says whether lookups are about to create the missing rows of all keys. It is dropped once
-        #: they are created, so that a row which is erased afterwards does not come back.
+        #: Each says whether a lookup is about to create the missing rows of its keys. They are
+        #: asked until that is done, so that a row which is erased afterwards does not come back.
         self.creates = creates
         #: The table's count in `writes` that the values have, apart from the `changed` keys.
         self.count: int | None = None
         self.changed: list[list[Keys]] = []
         #: Whether the values are from the background, so that missing rows may exist by now.
         self.is_early = False
-        self.has_created = False
-        #: The keys of the lookups that create rows, and whether another lookup came before them.
-        self.inserted = np.zeros(len(keys), bool)
-        self.was_read = False
+        #: The keys that are known to have a row.
+        self.exists = np.full(len(keys), not use.source.gets_rows)
 
     def positions(self, keys: Keys) -> tuple[Any, Any]:
         """Where these keys would be among its own, and which of them are there."""
@@ -89,30 +91,30 @@ class Rows:
 
     def may_be_missing(self) -> Any:
         """Which keys may have no row. They read as the default row."""
-        source = self.use.source
-        if source.rows is not None or source.is_sealed:
-            return np.zeros(len(self.keys), bool)
-        if source.default is None:
-            return np.ones(len(self.keys), bool)
-        return self.values[:, 0] == np.float32(source.default)
+        if (default := self.use.source.default) is None or not self.use.source.gets_rows:
+            return ~self.exists
+        return ~self.exists & (self.values[:, 0] == np.float32(default))
 
-    def renew(self, inserts: bool) -> Any:
-        """The positions that must be pulled for the values to be current."""
+    def renew(self, wanted: Any) -> list[tuple[Use, Any]]:
+        """The pulls after which the values are current and the `wanted` positions have rows."""
         count, changed, is_early = self.count, self.changed, self.is_early
         self.count, self.changed, self.is_early = writes.counts[self.name], [], False
-        if inserts:
-            self.creates = None
-        if count != self.count:
-            self.has_created = inserts
-            return slice(None)
-        lacks_rows = is_early or (inserts and not self.has_created)
-        again = self.may_be_missing() if lacks_rows else np.zeros(len(self.keys), bool)
-        self.has_created |= inserts
+        again = np.full(len(self.keys), count != self.count)
         for keys in itertools.chain(*changed):
             if keys.dtype == self.keys.dtype:  # or it is a namesake in another cluster
                 at, are_there = self.positions(keys)
                 again[at[are_there]] = True
-        return np.flatnonzero(again)
+        if not self.use.source.gets_rows:
+            return [(self.use, again.nonzero()[0])]
+        if self.creates and all(own() for own in self.creates):
+            wanted, self.creates = slice(None), []
+        self.exists &= ~again
+        missing, created = again | self.may_be_missing(), np.zeros_like(again)
+        if wanted is not None:
+            created[wanted], self.exists[wanted] = missing[wanted], True
+        read = (missing if is_early else again) & ~created
+        inserting = self.use._replace(inserts=True)
+        return [(self.use, read.nonzero()[0]), (inserting, created.nonzero()[0])]
 
 
 class Prefetch:
@@ -120,6 +122,8 @@ class Prefetch:
 
     #: Whether it serves only the lookup that has exactly its keys, once.
     is_for_one_lookup = False
+    #: Whether a lookup has found its keys here.
+    is_used = False
 
     def __init__(self) -> None:
         #: By the identity of their table.
@@ -128,23 +132,23 @@ class Prefetch:
         self.following: Prefetch | None = None
         #: The tables whose pull has failed, by their short names.
         self.failed: set[str] = set()
+        #: The lookups that the nodes pool. They have no rows here, but a request joins their pulls.
+        self.pooled: list[tuple[list[Use], list[Feature]]] = []
         self._calls: list[tuple[Any, list[Rows]]] = []
-        self._is_watching = False
+        self._is_watching = self._has_submitted_following = False
         self._lock = threading.Lock()
 
     def add(
-        self, uses: list[Use], features: list[Feature], creates: Callable[[], bool] | None = None
+        self, uses: list[Use], features: list[Feature], creates: Callable[[], bool] = _never
     ) -> None:
         """Adds the keys of a lookup. Nothing is pulled yet."""
-        for use, keys in zip(uses, _mneme.keys_to_pull(uses, features)):
-            source = use.source
-            own_creates = None if source.rows is not None or source.is_sealed else creates
+        for use, keys in zip(uses, _mneme.keys_to_pull(uses, on_host(features))):
+            all_creates = [creates]
             if earlier := self.tables.get(use.source.identity):
-                keys = np.union1d(earlier.keys, keys)
-                own_creates = _both(own_creates, earlier.creates)
+                keys, all_creates = np.union1d(earlier.keys, keys), [*earlier.creates, creates]
             elif use.padding and use.padding_row is None:  # its key comes last
                 keys = np.unique(keys)
-            self.tables[use.source.identity] = Rows(use, keys, own_creates)
+            self.tables[use.source.identity] = Rows(use, keys, all_creates)
 
     def watch(self) -> None:
         """Follows the keys that the steps of this job push, so that the other rows stay valid."""
@@ -162,9 +166,28 @@ class Prefetch:
                 if len(rows.changed) > CHANGES_MAX:
                     rows.count, rows.changed = None, []
 
-    def submit(self) -> None:
-        """Begins to pull all rows in the background. That creates none."""
-        self._wait_for_steps()
+    def split(self, pushes: Iterable[Push]) -> tuple[list[Push], list[Push]]:
+        """The part of a step that its lookups must wait for, and the rest."""
+        by_table = {
+            (own.use.table._client, own.use.source.name): own for own in self.tables.values()
+        }
+        first: list[Push] = []
+        rest: list[Push] = []
+        for push in pushes:
+            rows = by_table.get((push.table._client, push.table.name))
+            if rows is None or rows.use.source.has_limits or type(push.values) is not np.ndarray:
+                first.append(push)
+                continue
+            are_there = rows.positions(push.keys)[1]
+            for part, at in (first, are_there.nonzero()[0]), (rest, (~are_there).nonzero()[0]):
+                if len(at):
+                    part.append(Push(push.table, push.keys[at], push.values.take(at, 0), *push[3:]))
+        return first, rest
+
+    def submit(self, after: Prefetch | None = None) -> None:
+        """Begins to pull all rows in the background. That creates none. What the prefetch `after`
+        has not waited for of a step is pulled again later."""
+        _wait_for_steps([rows.use for rows in self.tables.values()], after)
         by_client: dict[Any, list[Rows]] = {}
         for rows in self.tables.values():
             rows.count, rows.is_early = writes.counts[rows.name], True
@@ -200,46 +223,48 @@ class Prefetch:
             if is_part or not are_there.all():
                 return None
             found.append((rows, at))
+        self.is_used = True
         return found
 
     def take(self, uses: list[Use], found: list[tuple[Rows, Any]]) -> list[Keys] | None:
         """The rows that `find` has found, or `None` if the lookup must pull them itself."""
-        is_ready = True
+        _wait_for_steps(uses, self)
+        is_ready, wanted = True, {}
         for use, (rows, at) in zip(uses, found):
-            if not use.inserts:
-                rows.was_read |= not rows.inserted.any()
-            elif not rows.inserted.all():
-                rows.inserted[at] = True
-                if not rows.has_created and rows.inserted.all():
-                    rows.creates = _always
-                is_ready &= rows.has_created or not (rows.creates and rows.creates())
             is_ready &= rows.is_current()
+            if use.inserts:
+                wanted[rows] = at
+                is_ready = is_ready and not rows.may_be_missing()[at].any()
         # Another thread may be pulling the rows, and may fail or close this prefetch meanwhile.
-        must_wait = not is_ready or self._lock.locked()
-        if must_wait and (self.wait(uses) is None or not all(own.is_current() for own, _ in found)):
-            return None
-        for use, (rows, at) in zip(uses, found):
-            if use.inserts and not rows.has_created and rows.may_be_missing()[at].any():
+        if not is_ready or self._lock.locked():
+            has_failed = self.wait(uses, (), wanted) is None
+            if has_failed or not all(own.is_current() for own, _ in found):
+                return None
+        for rows, at in found if writes.initialized else ():
+            if rows.name in writes.initialized and rows.may_be_missing()[at].any():
                 return None
         taken = [rows.values[at] for rows, at in found]
         if self.is_for_one_lookup:
             self.close()
         return taken
 
-    def wait(self, needed: list[Use], lookups: Sequence[Lookup] = ()) -> list[Any] | None:
-        """Makes all rows current with at most one pull, which also makes the outputs of `lookups`.
+    def wait(
+        self, needed: list[Use], lookups: Sequence[Lookup], wanted: Mapping[Rows, Any]
+    ) -> list[Any] | None:
+        """Makes all rows current with at most one pull, which also makes the outputs of `lookups`
+        and creates the missing rows at the `wanted` positions.
 
-        Returns those, or `None` if the pull has failed: a wrong key of another table must not fail
-        the caller. It raises only if a `needed` table is unavailable, which has taken its time.
+        Returns the outputs, or `None` if the pull has failed: a wrong key of another table must not
+        fail the caller. It raises only if a `needed` table is unavailable, which took its time.
         """
         with green.holding(self._lock):
-            self._wait_for_steps()
+            _wait_for_steps([rows.use for rows in self.tables.values()], self)
             self._join()
             if self._is_watching:
                 _hear_ranks()
             tables = list(self.tables.values())
             try:
-                outputs = self._pull(tables, lookups)
+                outputs = self._pull(tables, lookups, wanted)
             except BaseException as error:
                 for rows in tables:
                     rows.count = None
@@ -247,14 +272,10 @@ class Prefetch:
                     raise
                 self._fail(error, needed)
                 return None
-            following, self.following = self.following, None
-        if following is not None:
-            following.submit()
+            is_first, self._has_submitted_following = not self._has_submitted_following, True
+        if is_first and self.following is not None:
+            self.following.submit(self)
         return outputs
-
-    def _wait_for_steps(self) -> None:
-        for rows in list(self.tables.values()) if unfinished else ():
-            rows.use.source.wait_for_step()
 
     def _join(self) -> None:
         calls = self._calls  # `close` may replace the list
@@ -268,7 +289,7 @@ class Prefetch:
                 rows.count = None
             calls.pop()
 
-    def _pull(self, tables: list[Rows], lookups: Sequence[Lookup]) -> list[Any]:
+    def _pull(self, tables: list[Rows], lookups: Sequence[Lookup], wanted: Any) -> list[Any]:
         uses: list[Use] = []
         features: list[Feature] = []
         outputs, by_lookup, at_nodes = [], [], False
@@ -280,24 +301,21 @@ class Prefetch:
             by_lookup.append(outputs[-len(own_features) :])
             at_nodes |= are_at_nodes
         renewed, created = [], []
-        for rows in tables:
-            inserts = bool(rows.creates and rows.creates())
-            if len(keys := rows.keys[at := rows.renew(inserts)]):
-                features.append(Feature("the input", len(uses), "select", keys, len(keys)))
-                uses.append(rows.use._replace(inserts=True) if inserts else rows.use)
-                outputs.append(staging(len(keys), rows.use.dim, HOST))
-                renewed.append((rows, at, outputs[-1]))
-                created += [(rows.name, keys)] * inserts
+        for rows in (own for own in tables if own in wanted or not own.is_current()):
+            for use, at in rows.renew(wanted.get(rows)):
+                if len(keys := rows.keys[at]):
+                    features.append(each_id(len(uses), keys))
+                    uses.append(use)
+                    outputs.append(staging(len(keys), use.dim, HOST))
+                    renewed.append((rows, at, outputs[-1]))
+                    created += [(rows.name, keys)] * use.inserts
         if not uses:
             return []
         if was_in_place(_mneme.look_up(uses, features, [], outputs, None, at_nodes)):
             for use in uses:
                 use.source.is_in_place = True
         for rows, at, values in renewed:
-            if type(at) is slice:
-                rows.values = values.numpy()
-            else:
-                rows.values[at] = values.numpy()
+            rows.values[at] = values.numpy()
         if created:
             writes.note_keys(created, but=self)
             self.on_changed({name: [] for name, _ in created})
@@ -313,12 +331,15 @@ class Prefetch:
                 raise own
 
 
-def _always() -> bool:
-    return True
+def _wait_for_steps(uses: list[Use], reader: Prefetch | None) -> None:
+    for pusher in {unfinished.get(own.source.identity) for own in uses} if unfinished else ():
+        if pusher is not None:
+            pusher.flush(reader)
 
 
-def _both(one: Any, other: Any) -> Callable[[], bool] | None:
-    return (lambda: one() and other()) if one and other else None
+def upcoming() -> Prefetch | None:
+    """The prefetch of the innermost loop's next batch."""
+    return current[-1].following if current else None
 
 
 def take(
@@ -336,12 +357,8 @@ def take(
 
 def note_created(uses: list[Use], features: list[Feature]) -> None:
     """A lookup may have created rows that a prefetch has read as missing."""
-    if writes.watchers:
-        pairs = zip(uses, _mneme.keys_to_pull(uses, features))
-        writes.note_keys([(use.source.short_name, keys) for use, keys in pairs if use.inserts])
-    else:
-        for use in uses:
-            writes.counts[use.source.short_name] += use.inserts
+    keys = _mneme.keys_to_pull(uses, features) if writes.watchers else [None] * len(uses)
+    writes.note_keys([(use.source.short_name, own) for use, own in zip(uses, keys) if use.inserts])
 
 
 def _tell_ranks() -> None:

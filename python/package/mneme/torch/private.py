@@ -49,6 +49,9 @@ FOREACH = "_foreach_"
 #: The method by which `DataParallel` copies a module.
 REPLICATE = "_replicate_for_data_parallel"
 
+#: The methods by which `Module.requires_grad_` reaches each module.
+_WALKS = frozenset(("parameters", "named_parameters", "_named_members", "named_modules"))
+
 
 def _find(name: str, fallback: Any = None) -> Any:
     _NAMES.append(name)
@@ -69,6 +72,9 @@ no_torch_function = _find("_C.DisableTorchFunctionSubclass")
 
 #: Whether a transform of functorch is active.
 is_transformed = _find("_C._are_functorch_transforms_active", _never)
+
+#: Whether `torch.jit.trace` records this thread.
+is_tracing = _find("_C._is_tracing", torch.jit.is_tracing)
 
 #: Returns what `torch.compile` gives each new frame to: `None` outside of a compiled function.
 compiler_callback = _find("_C._dynamo.eval_frame.get_eval_frame_callback", lambda: None)
@@ -112,7 +118,6 @@ _has_forward_mode = _find("_C._is_fwd_grad_enabled")
 _has_function_mode = _find("_C._is_torch_function_mode_enabled", _never)
 _function_modes = _find("_C._len_torch_function_stack")
 _dispatch_modes = _find("_C._len_torch_dispatch_stack")
-_is_tracing = _find("_C._is_tracing", torch.jit.is_tracing)
 _enable_torch_function = _find("_C._EnableTorchFunction")
 _force_keys = _find("_C._ForceDispatchKeyGuard")
 _included_keys = _find("_C._dispatch_tls_local_include_set", _never)
@@ -165,7 +170,7 @@ def never_compile(*functions: Any, but_its_calls: bool = False) -> None:
 
 def is_observed() -> bool:
     """Whether a tracer, a transform or a mode wants to see this thread's calls of torch."""
-    return bool(_has_function_mode() or _is_tracing() or is_transformed())
+    return bool(_has_function_mode() or is_tracing() or is_transformed())
 
 
 def is_batched(gradient: torch.Tensor | None) -> bool:
@@ -266,6 +271,15 @@ def is_converting_module() -> bool:
     Its operators are those of any copy, but their result must stay the table.
     """
     return any(frame.f_code is _convert_module for frame in _frames())
+
+
+def requires_grad_of_caller() -> bool | None:
+    """The argument of the `Module.requires_grad_` for which the caller's modules are walked."""
+    frame: Any = sys._getframe(2)
+    while frame.f_code.co_name in _WALKS and frame.f_back is not None:
+        frame = frame.f_back
+    is_setting = frame.f_code.co_qualname == "Module.requires_grad_"
+    return bool(frame.f_locals["requires_grad"]) if is_setting else None
 
 
 def is_called_by(package: str) -> bool:

@@ -29,6 +29,9 @@ class Push(NamedTuple):
     lr: float
 
 
+#: Makes a named tuple of all its fields. Its constructor costs twice as much for each table.
+new_tuple = tuple.__new__
+
 #: The pusher of each table, by its `Source.identity`, whose step a reader must wait for.
 unfinished: dict[object, Pusher] = {}
 
@@ -71,8 +74,8 @@ class Pusher:
         self._queued.extend(calls.values())
         self._send(last_in_background=not self.is_synchronous and bool(calls))
 
-    def flush(self) -> None:
-        """Returns when all steps are applied."""
+    def flush(self, reader: object = None) -> None:
+        """Returns when all steps are applied, or all that the prefetch `reader` can see of them."""
         self.fence.check()
         self.finish()
 
@@ -114,7 +117,10 @@ class Pusher:
             self._check(pushes, errors)
         self._check([], [error for failed in self._resumable for error in _errors(failed.resume)])
         while self._queued:
-            fenced = [(self.fence.handle(push.table), *push[1:]) for push in self._queued[0]]
+            fenced = [
+                (self.fence.handle(table), keys, values, mode, step, lr)
+                for table, keys, values, mode, step, lr in self._queued[0]
+            ]
             # Ctrl-C may come when a push has begun, and then it must not be queued.
             pushes = self._queued.popleft()
             client, tables = pushes[0].table._client, [push.table for push in pushes]

@@ -22,13 +22,13 @@ import numpy as np
 import torch
 from torch import nn
 
-from mneme import _mneme, arrays, green, writes
+from mneme import _mneme, green, writes
 from mneme.errors import MnemeError
 from mneme.torch import private
 from mneme.torch.gradients import Keys
 from mneme.torch.guesses import MISSES_MAX, Arguments, Earlier, Origin
-from mneme.torch.lookup import Feature, Source, Use, integers
-from mneme.torch.prefetches import Lookup, Prefetch, pools_at_nodes, was_in_place
+from mneme.torch.lookup import Feature, Source, Use, each_id, integers, on_host
+from mneme.torch.prefetches import Lookup, Prefetch, note_created, pools_at_nodes, was_in_place
 from mneme.torch.pushes import unfinished
 from mneme.torch.tensors import HOST, staging
 
@@ -44,8 +44,11 @@ LOST_PAUSE = 8
 #: A request stops learning once it has searched so many arrays, so that none takes seconds.
 SEARCHED_MAX = 4096
 
-#: What stands in for these `forward` methods of torch in a served model. It only saves time.
+#: What stands in for these `forward` methods of torch in a served model. It saves time, and a
+#: compiler can trace it. Each takes a tensor with the module's key in `by_number`, and the module.
 SHORTCUTS: dict[Any, Callable[..., Any]] = {}
+
+by_number: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueDictionary()
 
 #: Takes a prefetch, a module, and the arguments of its `forward`, and adds the ids of that call.
 AddIds = Callable[..., None]
@@ -72,20 +75,7 @@ class _Model:
     def __init__(self, sources: dict[str, Source], plans: Plans) -> None:
         self.sources, self.plans = sources, plans
         self.places = {source: place for place, source in reversed(sources.items())}
-        self._has_warned = False
-
-    def add_ids(self, add: Callable[[Prefetch], None], prefetch: Prefetch) -> None:
-        """Calls the user's function of ids. It only saves time, so its error fails no request."""
-        try:
-            add(prefetch)
-        except Exception as error:
-            if not self._has_warned:
-                self._has_warned = True
-                logging.getLogger("mneme").warning(
-                    "the function `ids` of a served model has failed, so its lookups may each make "
-                    "a pull. It takes the arguments of `forward`: %r",
-                    error,
-                )
+        self.has_warned = False
 
 
 #: The model of each module whose methods are requests, its name there, and its function of ids.
@@ -165,7 +155,7 @@ class _Step:
             features.append(Feature("the input", at, mode, ids, bags, offsets))
         if not needs_rows:
             return Lookup(uses, features, at_nodes, device), False
-        each = [Feature(*own[:2], "select", own.ids, len(own.ids)) for own in features]
+        each = [each_id(own.source, own.ids) for own in features]
         return None if at_nodes else (Lookup(uses, each, False, device), True)
 
 
@@ -174,11 +164,12 @@ def _signature(
 ) -> list[Any]:
     """Equal for lookups that have equal outputs, as long as this process changes no table."""
     found: list[Any] = [at_nodes, device, torch.is_inference_mode_enabled()]
-    for source, table, _, padding, row, _, _ in uses:
-        found += table, padding, row is None, writes.counts[source.short_name]
+    for source, table, _, padding, row, inserts, _ in uses:
+        name = source.short_name
+        count = object() if name in writes.initialized and not inserts else writes.counts[name]
+        found += table, padding, row is None, inserts, count
     for _, at, mode, ids, bags, offsets, _ in features:
-        if type(ids) is not np.ndarray:
-            ids = arrays.keys(ids)
+        ids = _flat(ids)
         ids = ids.tolist() if ids.dtype.hasobject else ids.tobytes()
         found += at, mode, bags, ids, offsets is not None and offsets.tobytes()
     return found
@@ -188,15 +179,17 @@ class Request:
     """The lookups of one call."""
 
     def __init__(
-        self, model: _Model, plan: dict[Any, _Step], roots: dict[Any, Any], add_ids: Any
+        self, model: _Model, method: tuple[str, str], roots: dict[Any, Any], add_ids: Any
     ) -> None:
-        self.is_open = True
+        self.is_open, self.method = True, method
+        #: What `streams` has taken for this request.
+        self.readers: dict[Any, Any] = {}
         #: The request of another model that this one is within.
         self.outer = current()
         #: Each is called when the request has ended.
         self.at_end: set[Callable[[], None]] = set()
         self.arguments = Arguments(roots)
-        self._model, self._plan, self._add_ids = model, plan, add_ids
+        self._model, self._plan, self._add_ids = model, model.plans.setdefault(method, {}), add_ids
         #: How often each combination of tables was looked up.
         self._counts: dict[Any, int] = {}
         #: The lookups that were made or guessed.
@@ -205,7 +198,23 @@ class Request:
         self.unused: set[_Step] = set()
         #: The signature and the outputs of each guessed lookup that is yet to be made.
         self._outputs: dict[Any, tuple[list[Any], list[torch.Tensor]]] = {}
+        #: The same of the lookups that the function of ids has listed, and that the nodes pool.
+        self._pooled: list[tuple[list[Any], list[torch.Tensor]]] = []
         self._prefetch: Prefetch | None = None
+
+    def add_ids(self, prefetch: Any) -> None:
+        """Calls the user's function of ids. It only saves time, so its error fails no request."""
+        try:
+            if self._add_ids is not None:
+                self._add_ids(prefetch)
+        except Exception as error:
+            if not self._model.has_warned:
+                self._model.has_warned = True
+                logging.getLogger("mneme").warning(
+                    "the function `ids` of a served model has failed, so its lookups may each make "
+                    "a pull. It takes the arguments of `forward`: %r",
+                    error,
+                )
 
     def read(
         self,
@@ -240,8 +249,9 @@ class Request:
         if (prefetch := self._prefetch) is None:
             prefetch = self._prefetch = Prefetch()
             self.arguments.first = len(self.arguments.roots) + 1
-            if self._add_ids is not None:
-                self._model.add_ids(self._add_ids, prefetch)
+            self.add_ids(prefetch)
+        if lookup.at_nodes and (pooled := self._take_pooled(prefetch, lookup)):
+            return pooled, None
         found = None
         if prefetch.tables and not lookup.at_nodes:
             found = prefetch.find(uses, _mneme.keys_to_pull(uses, features))
@@ -257,6 +267,17 @@ class Request:
         if found and not is_first:
             return None, prefetch.take(uses, found)
         return self._pull(prefetch, lookup, needs_rows, bool(found))
+
+    def _take_pooled(self, prefetch: Prefetch, lookup: Lookup) -> list[torch.Tensor] | None:
+        if prefetch.pooled:
+            listed = [Lookup(u, on_host(f), True, lookup.device) for u, f in prefetch.pooled]
+            prefetch.pooled = []
+            for uses, features, _, _ in listed:
+                note_created(uses, features)
+            self._pooled = _pull_outputs(prefetch, lookup.uses, listed) or []
+        signature = self._pooled and _signature(*lookup)
+        at = next((at for at, own in enumerate(self._pooled) if own[0] == signature), None)
+        return None if at is None else self._pooled.pop(at)[1]
 
     @staticmethod
     def _note_hit(step: _Step | None) -> None:
@@ -283,16 +304,12 @@ class Request:
                 prefetch.add(own.uses, own.features)
             else:
                 lookups[name] = own
-        for use in (use for own in lookups.values() for use in own.uses) if unfinished else ():
-            use.source.wait_for_step()
-        signatures = [None if name is None else _signature(*own) for name, own in lookups.items()]
-        outputs = prefetch.wait(uses, list(lookups.values()))
-        if outputs is None:
+        if (pulled := _pull_outputs(prefetch, uses, list(lookups.values()))) is None:
             self._done -= wanted.keys()
             return None, None
-        self._outputs.update(zip(lookups, zip(signatures, outputs)))  # type: ignore[arg-type]
+        self._outputs.update(zip(lookups, pulled))
         if None in lookups:
-            return outputs[-1], None
+            return self._outputs.pop(None)[1], None
         found = prefetch.find(uses, _mneme.keys_to_pull(uses, features))
         return None, found and prefetch.take(uses, found)
 
@@ -310,6 +327,15 @@ class Request:
         return guessed
 
 
+def _pull_outputs(prefetch: Prefetch, needed: list[Use], lookups: list[Lookup]) -> Any:
+    """The signature and the outputs of each lookup, or `None` if the pull has failed."""
+    for use in (use for own in lookups for use in own.uses) if unfinished else ():
+        use.source.wait_for_step()
+    signatures = [_signature(*own) for own in lookups]
+    outputs = prefetch.wait(needed, lookups, {})
+    return None if outputs is None else list(zip(signatures, outputs))
+
+
 def _flat(ids: Any) -> Keys:
     return ids if type(ids) is np.ndarray else integers(ids).ravel()
 
@@ -321,14 +347,20 @@ def current() -> Request | None:
 
 
 def _as_request(method: Callable[..., Any], name: str) -> Callable[..., Any]:
+    def traced(*arguments: Any, **options: Any) -> Any:
+        return method(*arguments, **options)
+
+    # `torch.compile` begins no graph in a method of torch, such as that of `Sequential`.
+    body = traced if (method.__module__ or "").startswith("torch.") else method
+
     @functools.wraps(method)
     def call(self: Any, /, *arguments: Any, **options: Any) -> Any:
         if torch.compiler.is_dynamo_compiling():
             return method(self, *arguments, **options)
         if (request := _begin(self, name, arguments, options)) is None:
-            return method(self, *arguments, **options)
+            return body(self, *arguments, **options)
         try:
-            return method(self, *arguments, **options)
+            return body(self, *arguments, **options)
         finally:
             _end(request)
 
@@ -348,7 +380,7 @@ def _begin(module: nn.Module, method: str, arguments: Any, options: Any) -> Requ
     adds = None
     if add_ids is not None and method == "forward":
         adds = lambda prefetch: add_ids(prefetch, module, *arguments, **options)  # noqa: E731
-    request = Request(model, model.plans.setdefault((path, method), {}), roots, adds)
+    request = Request(model, (path, method), roots, adds)
     _current.set(request)
     return request
 
@@ -366,19 +398,23 @@ private.never_compile(_begin, _end)
 green.while_waiting = private.without_modes
 
 
-class _Bound(functools.partial):  # type: ignore[type-arg]
-    """No bound method, because an `EmbeddingBag` prints all its attributes."""
-
-    is_of_mneme = True
-
-    def __repr__(self) -> str:
-        return "<method>"
-
-
 def _strip(attributes: dict[str, Any]) -> None:
     for name, own in list(attributes.items()):
-        if type(own) in (types.MethodType, _Bound) and getattr(own, "is_of_mneme", False):
+        is_bound = type(own) in (types.MethodType, types.FunctionType)
+        if is_bound and getattr(own, "is_of_mneme", False):
             attributes.pop(name, None)
+
+
+def _bound(function: Callable[..., Any], *first: Any) -> Any:
+    """A plain function, since an `EmbeddingBag` prints all its attributes, and `torch.compile`
+    knows any other `forward` by its identity."""
+
+    def bound(*arguments: Any, **options: Any) -> Any:
+        return function(*first, *arguments, **options)
+
+    vars(bound).update(is_of_mneme=True, __wrapped__=functools.partial(function, *first))
+    private.never_compile(bound, but_its_calls=True)
+    return bound
 
 
 def _state(module: Any) -> Any:
@@ -425,15 +461,17 @@ def wrap(
         added: dict[str, Any] = {}
         contains = any(own in sources for own in module.modules() if own is not module)
         if module in sources and (shortcut := SHORTCUTS.get(type(module).forward)):
-            added = {"forward": _Bound(shortcut, module)}
+            by_number[id(module)] = module
+            with torch.inference_mode(False):
+                added = {"forward": _bound(shortcut, torch.tensor(id(module), device=HOST), module)}
         elif (contains or module in add_ids) and not isinstance(module, nn.EmbeddingBag):
             methods = _methods(module)
             added = {name: own for name, own in methods.items() if contains or name == "forward"}
             own = whole if contains else _Model({}, Plans())
             _wrapped[module] = own, path, add_ids.get(module)
         if added:
-            added["__getstate__"] = _Bound(_state, module)
-            added[private.REPLICATE] = _Bound(_replica, module)
+            added["__getstate__"] = _bound(_state, module)
+            added[private.REPLICATE] = _bound(_replica, module)
             vars(module).update(added | vars(module))
 
 
@@ -456,7 +494,6 @@ def probe(sources: Iterable[Source]) -> None:
     """Finds the tables that are read in place, whose lookups gain nothing from a guess."""
     with contextlib.suppress(MnemeError):  # a request will report it
         for source in [own for own in sources if not own.has_strings] * 2:  # a pull maps the rows
-            use = Use(source, source.table, source.dim, None, None, False, False)
-            feature = Feature("the input", 0, "select", np.zeros(1, np.int64), 1)
-            batch = _mneme.look_up([use], [feature], [], [staging(1, source.dim, HOST)], None)
+            features, outputs = [each_id(0, np.zeros(1, np.int64))], [staging(1, source.dim, HOST)]
+            batch = _mneme.look_up([source.plain_use()], features, [], outputs, None)
             source.is_in_place = was_in_place(batch)

@@ -48,8 +48,8 @@ def shared_array(tensor: torch.Tensor) -> Any:
 
 
 def in_memory(tensor: torch.Tensor) -> torch.Tensor:
-    """A tensor of the host as float32 whose memory holds its values, row by row."""
-    is_plain = tensor.dtype is torch.float32 and tensor.stride()[-1] == 1
+    """A tensor as float32 whose memory is the host's and holds its values, row by row."""
+    is_plain = tensor.is_cpu and tensor.dtype is torch.float32 and tensor.stride()[-1] == 1
     if is_plain and not (tensor.is_neg() or private.is_zero_tensor(tensor)):
         return tensor
     return torch.empty(tensor.shape, dtype=torch.float32, device=HOST).copy_(tensor.detach())
@@ -70,13 +70,8 @@ def staging(rows: int, dim: int, device: torch.device) -> torch.Tensor:
     """A host buffer for rows that go to `device`. torch reuses pinned buffers."""
     if device == HOST:
         return _NO_FLOATS.new_empty(rows, dim)
-    pinned = device.type == "cuda"
-    if pinned and torch.cuda.is_current_stream_capturing():
-        raise RuntimeError(
-            "a CUDA graph would replay the copy of these rows, and not their lookup: look them up "
-            "before the graph, and pass them in"
-        )
-    return torch.empty(rows, dim, dtype=torch.float32, device=HOST, pin_memory=pinned)
+    is_pinned = device.type == "cuda"
+    return torch.empty(rows, dim, dtype=torch.float32, device=HOST, pin_memory=is_pinned)
 
 
 def to_device(staged: torch.Tensor, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
@@ -95,7 +90,7 @@ def all_to_device(staged: list[torch.Tensor], device: torch.device, dtype: torch
     that is queued on the current one. All later work on that stream waits for them."""
     if device.type != "cuda" or sum(own.nbytes for own in staged) < COPY_STREAM_BYTES_MIN:
         return [to_device(own, device, dtype) for own in staged]
-    current, side = torch.cuda.current_stream(device), _copy_stream(device)
+    current, side = torch.cuda.current_stream(device), _copy_stream(device, "from the host")
     with torch.cuda.stream(side):
         copies = [to_device(own, device, dtype) for own in staged]
     current.wait_stream(side)
@@ -104,9 +99,31 @@ def all_to_device(staged: list[torch.Tensor], device: torch.device, dtype: torch
     return copies
 
 
+def all_to_host(tensors: list[Any], device: torch.device) -> tuple[list[Any], torch.cuda.Stream]:
+    """Begins `to_host` of each that is not `None`. Returns the buffers, and the stream to wait for.
+    Large copies have a stream of their own, so that they overlap later work of the current one."""
+    stream, given = torch.cuda.current_stream(device), [own for own in tensors if own is not None]
+    if sum(own.nbytes for own in given) >= COPY_STREAM_BYTES_MIN:
+        _copy_stream(device, "to the host").wait_stream(stream)
+        stream = _copy_stream(device, "to the host")
+        for own in given:
+            own.record_stream(stream)
+    with torch.cuda.stream(stream):
+        return [None if own is None else to_host(own, waits=False) for own in tensors], stream
+
+
 @functools.cache
-def _copy_stream(device: torch.device) -> torch.cuda.Stream:
+def _copy_stream(device: torch.device, direction: str) -> torch.cuda.Stream:
     return torch.cuda.Stream(device)
+
+
+def refuse_captured_lookup() -> None:
+    """A replay of a CUDA graph runs no Python, and so would pull nothing."""
+    if torch.cuda.is_current_stream_capturing():
+        raise RuntimeError(
+            "a CUDA graph would replay the copy of these rows, and not their lookup: give a served "
+            "model ids on its GPU, or look the rows up before the graph and pass them in"
+        )
 
 
 def refuse_captured_step() -> None:

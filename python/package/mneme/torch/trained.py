@@ -7,6 +7,7 @@ so that all have the same parameter groups and the same `state_dict`.
 from __future__ import annotations
 
 import math
+import operator
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -20,6 +21,8 @@ from mneme.torch.modules import TableModule, table_modules
 from mneme.torch.pushes import Pusher
 from mneme.torch.ranks import Ranks, Shared
 from mneme.torch.watch import Watch, parameters_of
+
+_steps_of: Callable[[Source], int] = operator.attrgetter("steps")
 
 
 class Placeholder(torch.nn.Parameter):
@@ -78,7 +81,7 @@ class TrainedTable:
         """The steps that the table has taken."""
         if not self.sources:
             return self.gradient.pusher.steps[self.shared.name]
-        return max(source.steps for source in self.sources)
+        return max(map(_steps_of, self.sources))
 
     @steps.setter
     def steps(self, steps: int) -> None:

@@ -19,8 +19,9 @@ from mneme.torch.attached.gradient import RowGradient, Sums
 from mneme.torch.attached.remote import Remote
 from mneme.torch.attached.stores import Rows
 from mneme.torch.gradients import Arriving, Part, SparseRows
-from mneme.torch.lookup import Feature, Use, bags_of, integers, is_readable
+from mneme.torch.lookup import Feature, Use, bags_of, each_id, integers, is_readable
 from mneme.torch.pooling import Pulled, checked_mode, pool
+from mneme.torch.pushes import new_tuple
 from mneme.torch.tensors import to_host
 
 
@@ -66,7 +67,7 @@ def _padding(rows: Rows, index: int | str) -> list[Any]:
     if not -rows.count <= key < rows.count:
         return [key]
     # torch's modules turn -1 into the last row, but a hashed table takes -1 as an id too.
-    is_from_end = key < 0 or 2 * key >= rows.count
+    is_from_end = key < 0 or key == rows.count - 1 > 0
     return [key % rows.count, key % rows.count - rows.count][: 1 + is_from_end]
 
 
@@ -85,20 +86,27 @@ def use_of(weight: Any, padding_idx: int | str | None, is_bag: bool) -> Use:
             row = np.zeros(rows.dim, np.float32)
         elif len(padding) == 1 and not is_trained:  # it is a row like any other
             padding = None
-    return Use(source, table, rows.dim, padding, row, inserts and rows.is_hashed, is_trained)
+    inserts = inserts and rows.is_hashed
+    return new_tuple(Use, (source, table, rows.dim, padding, row, inserts, is_trained))
 
 
-def to_prefetch(module: Any, ids: Any) -> Iterator[tuple[Callable[[], list[Use]], list[Feature]]]:
-    """The lookup of an embedding, unless it is not attached, or the nodes pool its bags."""
+def to_prefetch(module: Any, ids: Any, offsets: Any = None, weights: Any = None) -> Iterator[Any]:
+    """The lookup of an attached embedding. Bags that the nodes pool need their offsets."""
     weight, is_bag = private.own_parameter(module, "weight"), isinstance(module, nn.EmbeddingBag)
 
     def uses() -> list[Use]:
         with private.no_torch_function():
             return [use_of(weight, module.padding_idx, is_bag)]
 
-    if is_table(weight) and not (is_bag and weight.store.attachment.pool_at_nodes):
-        keys = weight.store.source.ids(ids).ravel()
-        yield uses, [Feature("the input", 0, "select", keys, len(keys))]
+    if not is_table(weight):
+        return
+    keys = weight.store.source.ids(ids)
+    at_nodes = is_bag and weight.store.attachment.pool_at_nodes and module.mode != "max"
+    if not at_nodes or weights is not None:
+        yield uses, [each_id(0, keys)], False
+    elif offsets is not None:
+        has_end = module.include_last_offset
+        yield uses, [bags_of("the input", 0, module.mode, keys, offsets, None, has_end)], True
 
 
 def _gradient(rows: Rows, counts: Any, part: Part, like: torch.Tensor) -> torch.Tensor:
@@ -122,12 +130,12 @@ def _look_up(
     """The output of a feature. `input` is the tensor of ids of an `Embedding`."""
     rows = weight.store
     rows.is_in_use = True
-    rows.before_call()
+    rows.check_data()
     use = use_of(weight, padding_idx, input is None)
     shape = None if input is None or input.ndim == 1 else (*input.shape, rows.dim)
     to_gradient = None
     if use.is_trained:
-        counts = np.unique(feature.ids, return_counts=True) if by_count else None
+        counts = np.unique(integers(input), return_counts=True) if by_count else None
         to_gradient = functools.partial(_gradient, rows, counts)
     at_nodes = rows.attachment.pool_at_nodes
     return engine.look_up(
@@ -137,7 +145,7 @@ def _look_up(
 
 def _by_operator(weight: Any, ids: torch.Tensor, padding_idx: Any, is_bag: bool) -> Pulled:
     """The rows of a frozen weight under `torch.func`, whose ids may have no memory to read."""
-    weight.store.before_call()
+    weight.store.check_data()
     use = use_of(weight, padding_idx, is_bag)
     (pulled,) = operators.pull([use.source], [ids.reshape(-1)], weight.device)
     if use.padding:
@@ -189,12 +197,10 @@ def _embedding(
         )
     if max_norm is not None:
         torch.embedding_renorm_(weight.detach(), input, max_norm, norm_type)
-    if private.is_transformed() and not weight.requires_grad:
+    if not weight.requires_grad and private.is_transformed():
         rows, index, _ = _by_operator(weight, input, padding_idx, False)
         return functional.embedding(index, rows)
-    ids = integers(input).ravel()
-    feature = Feature("the input", 0, "select", ids, len(ids))
-    return _look_up(weight, feature, padding_idx, input, scale_grad_by_freq)
+    return _look_up(weight, each_id(0, input), padding_idx, input, scale_grad_by_freq)
 
 
 def _embedding_bag(
@@ -223,7 +229,7 @@ def _embedding_bag(
         return functional.embedding_bag(among, rows, offsets, max_norm, norm_type, *rest)
     if max_norm is not None:
         torch.embedding_renorm_(weight.detach(), input, max_norm, norm_type)
-    if private.is_transformed() and not weight.requires_grad:
+    if not weight.requires_grad and private.is_transformed():
         pulled = _by_operator(weight, input, padding_idx, True)
         return pool(pulled, offsets, scales, mode, include_last_offset)
     ids = input if is_plain else integers(input)
@@ -279,35 +285,70 @@ LOOKUPS: dict[Any, Callable[..., Any]] = {
 def _common_weight(module: Any, input: Any) -> Any:
     """The weight, if a module's call needs neither torch's dispatch nor the checks above, which
     would take longer than the lookup."""
+    if torch.compiler.is_dynamo_compiling() or private.compiler_callback():
+        return None
     if not is_readable(input) or input.is_nested or module.max_norm is not None:
         return None
     weight = private.own_parameter(module, "weight")
     return weight if is_table(weight) and not private.is_observed() else None
 
 
-@functools.wraps(nn.Embedding.forward)
-def _embedding_forward(self: Any, input: Any) -> Any:
-    is_compiled = torch.compiler.is_dynamo_compiling() or private.compiler_callback()
-    if is_compiled or (weight := _common_weight(self, input)) is None:
+def _embedding_forward(number: torch.Tensor, self: Any, input: Any) -> Any:
+    if _takes_operator(self, input, None):
+        return _served(
+            number, input, None, None, [*input.shape, self.embedding_dim], self.weight.dtype
+        )
+    if (weight := _common_weight(self, input)) is None:
         return nn.Embedding.forward(self, input)
-    ids = integers(input).ravel()
     with private.no_torch_function():
-        feature = Feature("the input", 0, "select", ids, len(ids))
-        return _look_up(weight, feature, self.padding_idx, input, self.scale_grad_by_freq)
+        return _look_up(weight, each_id(0, input), self.padding_idx, input, self.scale_grad_by_freq)
 
 
-@functools.wraps(nn.EmbeddingBag.forward)
-def _bag_forward(self: Any, input: Any, offsets: Any = None, per_sample_weights: Any = None) -> Any:
-    is_compiled = torch.compiler.is_dynamo_compiling() or private.compiler_callback()
-    is_special = is_compiled or per_sample_weights is not None or self.scale_grad_by_freq
+def _bag_forward(
+    number: torch.Tensor, self: Any, input: Any, offsets: Any = None, per_sample_weights: Any = None
+) -> Any:
+    has_end = self.include_last_offset
+    if _takes_operator(self, input, per_sample_weights) and input.ndim == 1 + (offsets is None):
+        shape = [len(input) if offsets is None else len(offsets) - has_end, self.embedding_dim]
+        return _served(number, input, offsets, per_sample_weights, shape, self.weight.dtype)
+    is_special = per_sample_weights is not None or self.scale_grad_by_freq
     if is_special or (weight := _common_weight(self, input)) is None:
         return nn.EmbeddingBag.forward(self, input, offsets, per_sample_weights)
-    mode, has_end = checked_mode(self.mode), self.include_last_offset
-    bags = bags_of("the input", 0, mode, input, offsets, None, has_end)
+    bags = bags_of("the input", 0, checked_mode(self.mode), input, offsets, None, has_end)
     with private.no_torch_function():
         return _look_up(weight, bags, self.padding_idx)
 
 
+def _takes_operator(module: Any, input: Any, weights: Any) -> bool:
+    """Whether `torch.compile` traces a lookup that needs no gradient."""
+    if not torch.compiler.is_dynamo_compiling() or torch.compiler.is_exporting():
+        return False
+    needs_gradient = module.weight.requires_grad or (weights is not None and weights.requires_grad)
+    is_plain = isinstance(input, torch.Tensor) and not (input.is_nested or private.is_transformed())
+    return is_plain and not needs_gradient and input.device == module.weight.device
+
+
+@torch.library.custom_op(
+    "mneme::served",
+    mutates_args=(),
+    schema="(Tensor number, Tensor ids, Tensor? offsets, Tensor? weights, SymInt[] shape, "
+    "ScalarType dtype) -> Tensor",
+    tags=(torch.Tag.cudagraph_unsafe,),
+)
+def _served(number: Any, ids: Any, offsets: Any, weights: Any, shape: Any, dtype: Any) -> Any:
+    """A served embedding's `forward`. Its number is data, so that all versions share one graph."""
+    module = requests.by_number[int(number)]
+    more = (offsets, weights) if isinstance(module, nn.EmbeddingBag) else ()
+    return module.forward(ids, *more)
+
+
+@_served.register_fake
+def _served_shape(number: Any, ids: Any, offsets: Any, weights: Any, shape: Any, dtype: Any) -> Any:
+    return ids.new_empty(shape, dtype=dtype)
+
+
 requests.SHORTCUTS[nn.Embedding.forward] = _embedding_forward
 requests.SHORTCUTS[nn.EmbeddingBag.forward] = _bag_forward
-private.never_compile(_embedding_forward, _bag_forward, but_its_calls=True)
+private.never_compile(
+    _embedding_forward, _bag_forward, _takes_operator, _common_weight, but_its_calls=True
+)

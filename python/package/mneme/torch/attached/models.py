@@ -22,7 +22,7 @@ from mneme.bundles import BundleVersion
 from mneme.client import Client
 from mneme.errors import InvalidError, MnemeError, QuotaError, TableStateError
 from mneme.table import Table
-from mneme.torch import batches, filling, initializers, naming, private, requests
+from mneme.torch import batches, filling, initializers, naming, private, requests, streams
 from mneme.torch.attached import parallel, rules, state_dicts, steps
 from mneme.torch.attached.attachment import AttachError, Attachment, is_restarted, some_of
 from mneme.torch.attached.gradient import RowGradient
@@ -142,6 +142,12 @@ def attach(
             f"attach: a state_dict or stock checkpoint cannot hold {some_of(large)}, hashed or "
             f"over the limit of {limit} B: {state_dicts.HOW_TO_SAVE}"
         )
+    for rows in (own for own in modules if own.is_hashed and isinstance(own.padding_idx, int)):
+        if rows.count / 2 <= (index := rows.padding_idx or 0) < rows.count - 1:
+            attachment.say_once(
+                f"attach: the padding of table '{rows.name}' is the id {index}: if the ids have "
+                f"{index - rows.count} for padding, set the module's padding_idx to that now"
+            )
     names = {path: own.weight.store.name for path, own in picked.items()}
     return {
         at: attachment.opened.get(own) or Table(client, own, False) for at, own in names.items()
@@ -349,6 +355,7 @@ def wrap_requests(model: nn.Module, more: Any = (), add_ids: Any = (), plans: An
     for name, rows in attached(model):
         if rows.attachment.serve:
             sources.setdefault(model.get_submodule(name.rpartition(".")[0]), []).append(rows.source)
+    streams.serve(model, [own for of_module in sources.values() for own in of_module])
     collections = {}
     for module in model.modules() if (adapter := torchrec_adapter()) else ():
         if adapter.is_collection(module) and any(
@@ -359,7 +366,7 @@ def wrap_requests(model: nn.Module, more: Any = (), add_ids: Any = (), plans: An
 
 
 def _add_features(prefetch: Any, collection: nn.Module, features: Any) -> None:
-    batches.add_ids(prefetch, collection, {collection: features}, lambda _: True)
+    batches.add_ids(prefetch, collection, {collection: features}, True)
 
 
 class _WithTable:

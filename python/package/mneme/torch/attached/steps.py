@@ -27,7 +27,7 @@ from mneme.torch.attached.stores import Rows
 from mneme.torch.attached.weight import GRAD, IGNORE_IT, Weight, rows_of
 from mneme.torch.gradients import SparseRows
 from mneme.torch.overlap import OverlappingPusher
-from mneme.torch.pushes import Push, Pusher
+from mneme.torch.pushes import Push, Pusher, new_tuple
 from mneme.torch.ranks import is_distributed, push_together
 from mneme.torch.tensors import refuse_captured_step
 
@@ -242,11 +242,11 @@ def _pushes(optimizer: Any, step: _Step) -> list[Push]:
             # It was set by hand, or under `no_sync`.
             parallel.average(rows.attachment, ranks)
             sums = weight.grad.store
-        if not sums.is_finite():
+        total = sums.total()
+        if not (total if sums.norms is None else sums).is_finite():
             raise NotFiniteError(
                 f"a gradient of table '{rows.name}' is not finite: no step is made"
             )
-        total = sums.total()
         if scale is not None:
             total = SparseRows(total.keys, total.values / float(scale))
         if group.get("maximize"):
@@ -258,7 +258,7 @@ def _pushes(optimizer: Any, step: _Step) -> list[Push]:
         gradients.append((rows.table(), total.keys, total.array()))
 
     pushes = []
-    for (rows, _, group, state), gradient in zip(step.tables, gradients):
+    for (rows, _, group, state), (table, keys, values) in zip(step.tables, gradients):
         number = rows.source.steps + 1
         if type(count := state.get("step")) is int:
             number = state["step"] = count + 1
@@ -272,5 +272,5 @@ def _pushes(optimizer: Any, step: _Step) -> list[Push]:
         rows.source.steps, rows.loaded_from = number, None
         lr = float(group["lr"]) / (1 + (number - 1) * group.get("lr_decay", 0))
         told = number if rows.rule.step in ("caller", "catch_up") else None
-        pushes.append(Push(*gradient, None, told, lr))
+        pushes.append(new_tuple(Push, (table, keys, values, None, told, lr)))
     return pushes

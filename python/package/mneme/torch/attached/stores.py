@@ -25,6 +25,7 @@ from mneme.torch.gradients import Keys
 from mneme.torch.lookup import Source
 from mneme.torch.pushes import Pusher, unfinished
 from mneme.torch.ranks import together
+from mneme.torch.tensors import refuse_captured_lookup
 
 #: Work on a whole table goes in pieces of at most this many elements.
 PIECE_ELEMENTS = 1 << 20
@@ -202,14 +203,14 @@ class Rows(Store):
 
     def table(self) -> Table:
         """The handle for a call."""
-        self.before_call()
+        if unfinished:
+            self.source.wait_for_step()
+        self.check_data()
         table = self.source.table
         return table if self.attachment.serve else table._without_staleness()
 
-    def before_call(self) -> None:
-        """Waits for the last step, and refuses rows that differ from the weight's `data`."""
-        if unfinished:
-            self.source.wait_for_step()
+    def check_data(self) -> None:
+        """Refuses rows that differ from the weight's `data`."""
         if self.assigned is not None:
             tensor, version = self.assigned[0](), self.assigned[1]
             if tensor is not None and private.version(tensor) != version:
@@ -302,6 +303,8 @@ class Rows(Store):
         is_wanted = self.kept is not None or needed >= self.count * KEPT_SHARE
         if not (is_wanted and self.fits() and self.is_served):
             return None
+        if device.type == "cuda":
+            refuse_captured_lookup()  # its replays would miss an erasure
         table = self.table()
         if (now := time.monotonic()) > self.confirmed_at + KEPT_CHECK_S and self.kept is not None:
             table.pull([0])

@@ -64,7 +64,7 @@ class Weight(Remote):
     def _call(cls, function: Any, args: Any, kwargs: Any) -> Any:
         with private.no_torch_function():
             look_up, kwargs = LOOKUPS.get(function), kwargs or {}
-            if torch.jit.is_tracing():
+            if private.is_tracing():
                 own = next(own for own in private.leaves((args, kwargs)) if isinstance(own, cls))
                 own.refuse("tracing", f"use mneme.torch.Embedding, or {DETACH}")
             if look_up is not None and (found := look_up(*args, **kwargs)) is not None:

@@ -1,0 +1,312 @@
+"""Served and trained models with ids on a GPU, against the plain models there."""
+
+from __future__ import annotations
+
+from torch_devices import assert_same, captured, no_wait, stand_in, torch  # isort: skip
+
+import contextlib
+import copy
+import functools
+import gc
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import mneme
+import mneme.torch
+import pytest
+from mneme import _mneme, gpu
+from mneme.torch import check_graphs, publish_bundle, serve, tensors
+from programs import until
+from torch import nn
+
+ROWS = 50
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+
+
+class Ranker(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.users, self.items = nn.Embedding(ROWS, 4), nn.Embedding(ROWS, 4, padding_idx=0)
+        self.seen = nn.EmbeddingBag(ROWS, 4, mode="mean", padding_idx=1)
+        self.tags = nn.EmbeddingBag(ROWS, 4, mode="sum", include_last_offset=True)
+        self.head = nn.Linear(4, 2)
+
+    def forward(self, ids, tags, offsets, weights, change=None):
+        users = self.users(ids[:, 0])
+        ids = ids if change is None else change(ids)
+        bags = self.seen(ids[:, 2:]) + self.tags(tags, offsets, weights)
+        return self.head(users * self.items(ids[:, 1]) + bags)
+
+    def call(self, function, ids):
+        return function(self, ids)
+
+
+class Outer(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.ranker = Ranker()
+
+    def forward(self, *given):
+        return self.ranker(*given).sigmoid()
+
+
+def inputs(seed, batch=3):
+    generator = torch.Generator().manual_seed(seed)
+    ids, tags = (torch.randint(6, own, generator=generator) for own in [(batch, 5), (2 * batch,)])
+    offsets = torch.tensor([0, *range(1, 2 * batch - 2, 2), 2 * batch])
+    return [own.cuda() for own in (ids, tags, offsets, torch.rand(2 * batch, generator=generator))]
+
+
+def published(cluster, name, seed=0, build=Ranker, **options):
+    """Publishes a new model, and returns the same in plain torch."""
+    torch.manual_seed(seed)
+    plain = copy.deepcopy(model := build()).cuda().eval().requires_grad_(False)
+    mneme.torch.attach(model, cluster, f"{name}-{seed}", shards=2, durability="memory", **options)
+    publish_bundle(model, name, number=seed + 1, label="live")
+    return plain
+
+
+@pytest.fixture(scope="module")
+def remote(cluster):
+    with mneme.connect(cluster.config, path="tcp", deadline=30) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def ranker(cluster):
+    return published(cluster, "ranker")
+
+
+@pytest.fixture
+def served(remote, ranker):
+    with serve(Ranker, remote, "ranker", device="cuda") as served:
+        yield served
+
+
+@contextlib.contextmanager
+def no_pull_of_the_host():
+    with mock.patch.object(_mneme, "look_up", side_effect=AssertionError):
+        yield
+
+
+@pytest.mark.parametrize("path", ["cluster", "remote"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_ids_and_rows_stay_on_the_gpu(request, ranker, path, dtype):
+    client, plain = request.getfixturevalue(path), copy.deepcopy(ranker).to(dtype)
+    served = serve(lambda: Ranker().to(dtype), client, "ranker", device="cuda")
+    with served, no_pull_of_the_host():
+        for seed, batch in enumerate([3, 3, 5, 1, 300]):
+            *given, weights = inputs(seed, batch)
+            with torch.inference_mode(seed % 2 == 0):
+                assert_same(*(own(*given, weights.to(dtype)) for own in (served, plain)))
+
+
+def test_a_warm_request_makes_one_pull_and_waits_once(served, ranker):
+    made = []
+    with mock.patch.object(gpu.Lookup, "check", lambda own: made.append(own.stats()["pulls"])):
+        for seed in range(3):
+            given = inputs(seed)
+            with stand_in.counting() if stand_in else contextlib.nullcontext() as counts:
+                found = served(*given)
+            assert_same(found, ranker(*given))
+    assert made[2] - made[1] == made[1] - made[0] == 1
+    assert not stand_in or (counts.waits, counts.bytes_to_host, counts.bytes_to_device) == (1, 0, 0)
+
+
+def test_a_function_gives_the_ids_that_the_model_computes(remote, ranker):
+    def ids(ids, tags, *_):
+        return {"seen": ids[:, 2:] * 7 % ROWS, "items": ids[:, 1] * 7 % ROWS, "tags": tags}
+
+    made, given = [], [*inputs(0), lambda own: own * 7 % ROWS]
+    spy = mock.patch.object(gpu.Lookup, "check", lambda own: made.append(own.stats()["pulls"]))
+    with spy, serve(Ranker, remote, "ranker", device="cuda", ids=ids) as served:
+        for _ in range(2):
+            assert_same(served(*given), ranker(*given))
+    assert made[1] - made[0] == 1
+
+
+@pytest.mark.parametrize("change", [lambda ids: ids.add_(1), lambda ids: ids.clamp(max=ROWS - 2)])
+def test_a_wrong_guess_costs_only_time(served, ranker, change):
+    def given():
+        ids, *rest = inputs(1)
+        ids[0, 1] = ROWS if change(torch.tensor(ROWS)) < ROWS else 0
+        return ids, *rest, change
+
+    served(*inputs(0))
+    with torch.inference_mode():
+        assert_same(served(*given()), ranker(*given()))
+
+
+def test_an_error_ends_its_own_request_only(served, ranker):
+    def ask(seed):
+        ids, *rest = inputs(seed)
+        if seed % 2:
+            with pytest.raises(mneme.OutOfRangeError):
+                served(ids + ROWS, *rest)
+        else:
+            assert_same(served(ids, *rest), ranker(ids, *rest))
+
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(ask, range(9)))
+    with pytest.raises(mneme.OutOfRangeError):
+        served.current().model.users(torch.tensor([ROWS]).cuda())
+
+
+def test_towers_on_two_streams_each_wait_for_their_rows(served, ranker):
+    def towers(model, ids):
+        users, current = model.users(ids), torch.cuda.current_stream()
+        side.wait_stream(current)
+        with torch.cuda.stream(side):
+            items = model.items(ids)
+        current.wait_stream(side)
+        return users * items
+
+    side, model = torch.cuda.Stream(), served.current().model
+    for seed in range(3):
+        ids = inputs(seed)[0]
+        assert_same(model.call(towers, ids), towers(ranker, ids))
+    assert_same(captured(lambda: model.call(towers, ids))(), towers(ranker, ids))
+
+
+def test_empty_lookups_have_the_shapes_of_torch(served, ranker):
+    none, model = torch.zeros(0, dtype=torch.int64).cuda(), served.current().model
+    assert_same(model.users(none.view(0, 2)), ranker.users(none.view(0, 2)))
+    assert_same(*(own.seen(none, none.new_zeros(2)) for own in (model, ranker)))
+
+
+@pytest.mark.parametrize("is_warm", [False, True])
+def test_a_graph_replays_a_request_and_reports_its_failure(served, ranker, is_warm):
+    given = inputs(0)
+    (served if is_warm else ranker)(*given)
+    replay = captured(lambda: served(*given))
+    for seed in 1, 2, 3:
+        for own, new in zip(given, inputs(seed)):
+            own.copy_(new)
+        with no_wait():
+            found = replay()
+        assert_same(found, ranker(*given))
+        check_graphs()
+        given[0].add_(ROWS)
+        assert replay().isnan().all()
+        with pytest.raises(mneme.OutOfRangeError):
+            check_graphs()
+
+
+def test_a_graph_keeps_its_version_until_it_is_destroyed(cluster, remote, name):
+    first, given = published(cluster, name), inputs(0)
+    with serve(Ranker, remote, name, device="cuda") as served:
+        served(*given)
+        with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
+            found = served(*given)
+        old = weakref.ref(served.current().model)
+        published(cluster, name, 1)
+        newest = published(cluster, name, 2)
+        until(lambda: served.current().version.number == 3)
+        gc.collect()
+        graph.replay()
+        assert_same(found, first(*given))
+        assert_same(served(*given), newest(*given))
+        graph.reset()
+        until(lambda: check_graphs() or old() is None)
+
+
+def test_all_versions_share_one_compiled_graph_that_can_be_captured(cluster, remote, name):
+    torch.compiler.reset()
+    compiled = functools.partial(torch.compile, fullgraph=True, backend="aot_eager")
+    plain, given = published(cluster, name, 0, Outer), inputs(0)
+    with serve(Outer, remote, name, device="cuda", prepare=compiled) as served:
+        with no_pull_of_the_host():
+            assert_same(served(*given), plain(*given))
+        plain = published(cluster, name, 1, Outer)
+        until(lambda: served.current().version.number == 2)
+        with torch.compiler.set_stance("fail_on_recompile"):
+            assert_same(served(*given), plain(*given))
+            replay = captured(lambda: served(*given))
+        given[0].add_(1)
+        assert_same(replay(), plain(*given))
+
+
+def test_hashed_tables_and_the_modules_of_mneme_are_captured(cluster, remote, name):
+    class Model(nn.Module):
+        def __init__(self, version):
+            super().__init__()
+            self.hashed = nn.Embedding(ROWS, 4, padding_idx=-1)
+            tables = {**dict.fromkeys("ab", version[name]), "c": version[f"{name}-c"]}
+            self.bags = mneme.torch.EmbeddingBagCollection(tables, padding_idx=-1, joined=True)
+            self.rows = mneme.torch.Embedding(version[name], padding_idx=2)
+
+        def forward(self, ids):
+            rows = [self.hashed(ids).sum(1), self.rows(ids)[:, 2]]
+            return torch.cat([*rows, self.bags({"a": ids, "b": ids[:, :1], "c": ids})], 1)
+
+    options = {"dim": 4, "init": "normal:0:1", "durability": "memory"}
+    tables = {own: cluster.create_table(own, **options) for own in (name, f"{name}-c")}
+    model, ids = Model(tables), torch.tensor([[-1, 7, 2], [2**40, ROWS - 1, 3]])
+    model.rows.sources[0].padding_row += 3
+    mneme.torch.attach(model, cluster, f"{name}-attached", kind="hashed", save_rows=False)
+    wanted = model(ids)
+    publish_bundle(model, f"{name}-live", label="live")
+    with serve(Model, remote, f"{name}-live", device="cuda") as served, no_pull_of_the_host():
+        on_gpu = ids.cuda()
+        for _ in range(2):
+            torch.testing.assert_close(served(on_gpu).cpu(), wanted)
+        torch.testing.assert_close(captured(lambda: served(on_gpu))().cpu(), wanted)
+
+
+def test_the_host_reads_mutable_rows_outside_of_a_graph(cluster, remote, name):
+    def build(version):
+        return nn.Sequential(mneme.torch.Embedding(version["counts"]))
+
+    with cluster.begin_bundle(name, label="live") as new:
+        table = cluster.create_table(f"{new.prefix}.counts", dim=1)
+    with serve(build, remote, name, device="cuda") as served:
+        ids = torch.tensor([5]).cuda()
+        with mock.patch.object(gpu, "Lookup", side_effect=AssertionError):
+            assert served(ids).item() == 0
+        replay = captured(lambda: served(ids))
+        table.push([5], [[2]], mode="assign")
+        assert replay().item() == 2
+
+
+def test_the_host_reads_for_a_gpu_that_cannot(served, ranker):
+    with mock.patch.object(gpu, "Lookup", side_effect=gpu.UnsupportedError("no driver")) as tried:
+        for seed in range(2):
+            torch.testing.assert_close(served(*inputs(seed)), ranker(*inputs(seed)))
+    assert tried.call_count == 1
+
+
+@pytest.mark.parametrize("kind", ["dense", "hashed"])
+def test_only_distinct_ids_leave_the_gpu_in_training(cluster, name, kind):
+    torch.manual_seed(0)
+    plain = copy.deepcopy(model := Ranker().cuda())
+    mneme.torch.attach(model, cluster, name, kind=kind, durability="memory", save_rows=False)
+    given, sizes, copy_to_host = inputs(0, 1024), [], tensors.to_host
+    spy = mock.patch(
+        "mneme.torch.lookup.to_host", lambda t: sizes.append(len(t)) or copy_to_host(t)
+    )
+    for own in plain, model:
+        optimizer = torch.optim.SGD(own.parameters(), 0.1)
+        with spy:
+            own(*given).square().mean().backward()
+        optimizer.step()
+    assert sizes == [6] * 4
+    with torch.no_grad():
+        torch.testing.assert_close(model(*given), plain(*given), atol=1e-4, rtol=1e-4)
+
+
+def test_large_gradients_reach_the_host_on_a_stream_of_their_own(cluster, name):
+    def to_host(*arguments, **options):
+        streams.append(torch.cuda.current_stream().cuda_stream)
+        return copy_to_host(*arguments, **options)
+
+    module, streams, copy_to_host = nn.Embedding(2048, 64, device="meta"), [], tensors.to_host
+    mneme.torch.attach(module, cluster, name, init="zeros", durability="memory")
+    optimizer = torch.optim.SGD(module.cuda().parameters(), 1)
+    with mock.patch.object(tensors, "to_host", to_host):
+        for count in 2048, 2:
+            (module(torch.arange(count)) * 2).sum().backward()
+    optimizer.step()
+    assert streams[0] != streams[1] == torch.cuda.current_stream().cuda_stream
+    assert module(torch.tensor([1, 2047])).cpu()[:, 0].tolist() == [-4, -2]
