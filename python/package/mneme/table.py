@@ -96,7 +96,6 @@ class Table(_mneme.Table):
     """
 
     _client: Client
-    _current: Table | None = None
     _is_of_bundle = False
     #: Whether only the steps of `mneme.torch` push through it.
     _is_of_step = False
@@ -179,9 +178,11 @@ class Table(_mneme.Table):
         return dict(json.loads(self._settings())) if self._is_of_bundle else self.describe()
 
     def _without_staleness(self) -> Table:
-        if self._current is None and self.max_staleness is not None:
-            self._current = self.with_max_staleness(None)
         return self if self._current is None else self._current
+
+    @functools.cached_property
+    def _current(self) -> Table | None:
+        return None if self.max_staleness is None else self.with_max_staleness(None)
 
     def delete(self, keys: npt.ArrayLike, deadline: float | None = None) -> _mneme.Pushed:
         """Deletes rows and their optimizer state. Keys without a row are fine."""

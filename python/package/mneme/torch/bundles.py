@@ -440,7 +440,8 @@ def serve(
 
 
 def _wait_for_gpu(device: torch.device, process: int) -> None:
-    if process == os.getpid():
+    # The cycle collector may run this during a capture, which has begun with such a wait.
+    if process == os.getpid() and not torch.cuda.is_current_stream_capturing():
         torch.cuda.synchronize(device)
 
 

@@ -71,7 +71,8 @@ def look_up(
     for feature in features:
         has_weights |= feature.weights is not None
         on_gpu += type(feature.ids) is not np.ndarray and feature.ids.is_cuda
-    is_cuda = device != HOST and like.is_cuda
+    is_host = device == HOST
+    is_cuda = not is_host and like.is_cuda
     if on_gpu or is_cuda:
         is_there = on_gpu == len(features) and all(own.ids.device == device for own in features)
         is_there = is_there and not private.is_transformed()
@@ -100,7 +101,9 @@ def look_up(
                 indexed = on_device.distinct_on_host(uses, features, like)
             if indexed is not None:
                 features, is_joined = indexed.selected, False
-        if is_joined:
+        if len(features) == 1:
+            outputs = [staging(features[0].bags, uses[features[0].source].dim, device)]
+        elif is_joined:
             dim = sum([uses[own.source].dim for own in features])
             outputs = [staging(features[0].bags, dim, device)]
         else:
@@ -121,7 +124,7 @@ def look_up(
 
     if shape is not None and indexed is None:
         outputs[0].resize_(shape)
-    if dtype is not torch.float32 or device != HOST:
+    if dtype is not torch.float32 or not is_host:
         outputs = all_to_device(outputs, device, dtype)
     if learned:
         for group in _groups(uses, features, learned):

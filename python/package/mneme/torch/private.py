@@ -149,8 +149,8 @@ def check() -> None:
     """Refuses a torch that lacks one of the names."""
     for name in _lacking():
         raise ImportError(
-            f"attach and serve need {name}, which torch {torch.__version__} lacks: install a "
-            "torch from 2.10 to 2.13, or use mneme.torch.Embedding"
+            f"attach and serve need {name}, which torch {torch.__version__} lacks: install "
+            "torch 2.13 or 2.16, or use mneme.torch.Embedding"
         )
 
 

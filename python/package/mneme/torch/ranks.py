@@ -56,7 +56,7 @@ class Shared(NamedTuple):
 
 def is_distributed() -> bool:
     """Whether there is a default process group."""
-    return _IS_AVAILABLE and bool(distributed.is_initialized())
+    return _IS_AVAILABLE and distributed.group.WORLD is not None
 
 
 class Ranks:

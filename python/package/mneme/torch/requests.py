@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from mneme import _mneme, green, writes
+from mneme import _mneme, arrays, green, writes
 from mneme.errors import MnemeError
 from mneme.torch import private
 from mneme.torch.gradients import Keys
@@ -169,7 +169,8 @@ def _signature(
         count = object() if name in writes.initialized and not inserts else writes.counts[name]
         found += table, padding, row is None, inserts, count
     for _, at, mode, ids, bags, offsets, _ in features:
-        ids = _flat(ids)
+        if type(ids) is not np.ndarray:
+            ids = arrays.keys(ids)
         ids = ids.tolist() if ids.dtype.hasobject else ids.tobytes()
         found += at, mode, bags, ids, offsets is not None and offsets.tobytes()
     return found

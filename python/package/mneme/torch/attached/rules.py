@@ -99,7 +99,8 @@ def bind(rows: Rows, optimizer: optim.Optimizer, group: dict[str, Any], rule: Ru
             own = state[name] = own.state
         stores[name] = getattr(own, "store", None)
     is_known = rows.optimizer is not None and rows.optimizer() is optimizer
-    is_same_rule = rows.rule is not None and rule[:3] == rows.rule[:3]
+    last = rows.rule  # its planes follow from the rest
+    is_same_rule = last is not None and rule.name == last.name and rule.options == last.options
     if is_same_rule and stores == rows.states:
         if not is_known:
             rows.optimizer = weakref.ref(optimizer)
