@@ -475,7 +475,8 @@ def test_the_whole_example_has_no_failed_or_mixed_request(tmp_path):
 def test_the_blocks_of_the_guide_run_in_order(cluster, monkeypatch, tmp_path, page, served):
     monkeypatch.setenv("MNEME_CONFIG", cluster.config)
     monkeypatch.chdir(tmp_path)
-    text = re.sub(r"<!-- test: file .*\n```python", "", (ROOT / f"docs/{page}.md").read_text())
+    marked = r"<!-- test: (file |needs a GPU).*\n```python"
+    text = re.sub(marked, "", (ROOT / f"docs/{page}.md").read_text())
     blocks, names = text.split("```python\n")[1:], {}
     for block in blocks:
         exec(block.split("```")[0], names)
