@@ -26,7 +26,7 @@ type Any<'py> = Bound<'py, PyAny>;
 pub struct Admitted {
     pub began: Instant,
     pub deadline: Option<Duration>,
-    /// Whether it has spent most of its time in the queue of jobs. If it fails, no node is to blame.
+    /// Whether it has spent most of its time in the queue of jobs, so that no node is to blame.
     pub was_queued: bool,
     in_flight: Option<InFlight>,
 }
@@ -34,8 +34,15 @@ pub struct Admitted {
 impl Admitted {
     /// Records that the caller now has its result.
     #[inline]
-    pub fn delivered(self, gate: Gate<'_>) {
-        gate.delivered(self.in_flight, self.began.elapsed(), self.deadline);
+    pub fn ended(self, gate: Gate<'_>, has_failed: bool) {
+        if !has_failed || self.was_queued {
+            gate.delivered(
+                self.in_flight,
+                self.began.elapsed(),
+                self.deadline,
+                has_failed,
+            );
+        }
     }
 }
 

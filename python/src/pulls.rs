@@ -147,7 +147,7 @@ pub fn pull_many<'py>(
     let admitted = ask(link, &live, arguments.options.deadline, arguments.tables())?;
     let admitted = admitted.map_err(|own| own.of(keys).exception(py))?;
     if pull_open(py, (link.get(), &live), &arguments)? {
-        admitted.delivered(live.own(py)?.gate());
+        admitted.ended(live.own(py)?.gate(), false);
         return Ok(arguments.by_table.into_any());
     }
     let job = begin(link, live, arguments.tables(), admitted, arguments.form())?;
@@ -498,9 +498,12 @@ impl Delivery {
     }
 
     pub fn deliver<'py>(&self, py: Python<'py>, mut pulls: Pulls) -> PyResult<Any<'py>> {
-        let is_served = || (pulls.parts.iter()).all(|own| matches!(own.outcome, Some(Ok(_))));
-        if let Some(call) = pulls.admitted.take_if(|own| own.was_queued || is_served()) {
-            call.delivered(self.live.own(py)?.gate());
+        if let Some(call) = pulls.admitted.take() {
+            let has_failed = |own: &Part| !matches!(own.outcome, Some(Ok(_)));
+            call.ended(
+                self.live.own(py)?.gate(),
+                pulls.parts.iter().any(has_failed),
+            );
         }
         let mut settled = self.settle_all(py, &pulls.parts)?.into_iter();
         let mut failed = Vec::new();

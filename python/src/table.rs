@@ -474,7 +474,7 @@ impl Table {
         };
         done.map_err(|error| this.get().error(py, &error))?;
         if let Some((gate, call)) = admitted {
-            call.delivered(gate);
+            call.ended(gate, false);
         }
         let rows = rows.into_array();
         let made_up = default.is_some() || default_rows.is_some();

@@ -2,8 +2,8 @@
 //! answered, because it waits for an interpreter's lock or for an event loop. No node's [`Load`]
 //! shows that, so the program has one of its own.
 //!
-//! It applies only to a program that gives each call the time that its request has left. To any
-//! other, a late result may be worth more than a refusal.
+//! It applies only if calls fail in the program's queue, or if the program gives each call the time
+//! that its request has left. Otherwise a late result may be worth more than a refusal.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -11,8 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::{Demand, Ended, InFlight, Load, Timeouts, lasts, ns};
-use crate::lateness::{SIZES, size_class};
-use crate::limits::{PROGRAM_PAUSE_MIN, PROGRAM_STEP_GROWTH_MAX};
+use crate::limits::PROGRAM_PAUSE_MIN;
 
 /// The calls of one client, from their beginning until the caller has their results.
 #[derive(Debug, Default)]
@@ -24,8 +23,6 @@ pub(crate) struct Program {
     /// When a call last began or ended, and the sum of all long times in which none did.
     active_ns: AtomicU64,
     paused_ns: AtomicU64,
-    /// The steps when shedding last began, while the program did nothing but serve calls.
-    first_steps_ns: [AtomicU64; SIZES],
 }
 
 impl Program {
@@ -65,12 +62,13 @@ impl Program {
         &self,
         call: Option<InFlight>,
         [took, within]: [Duration; 2],
+        has_failed: bool,
         now_ns: impl FnOnce() -> u64,
     ) {
         self.timeouts.add(within);
         if let Some(call) = call {
             self.ended(now_ns(), &call, took, within);
-        } else if took > within && self.timeouts.are_remainders() {
+        } else if took > within && (has_failed || self.timeouts.are_remainders()) {
             self.load.watch(now_ns(), took);
             self.follow_watch();
         }
@@ -85,19 +83,8 @@ impl Program {
         if call.took <= within {
             self.load.answered(now_ns, call);
         } else {
-            if self.load.missed(now_ns, call, true) {
-                for (first, step) in self.first_steps_ns.iter().zip(&self.load.steps_ns) {
-                    first.store(step.load(Relaxed), Relaxed);
-                }
-            }
+            self.load.missed(now_ns, call, true);
             self.follow_watch();
-        }
-        // Refusals take the program's time too, most of all if each wakes an idle thread. If the
-        // step followed that, ever fewer calls would be admitted, and ever more threads be idle.
-        let size = size_class(call.bytes);
-        let most_ns = self.first_steps_ns[size].load(Relaxed) * PROGRAM_STEP_GROWTH_MAX;
-        if most_ns > 0 && self.load.sheds(now_ns) {
-            self.load.steps_ns[size].fetch_min(most_ns, Relaxed);
         }
     }
 

@@ -103,6 +103,7 @@ impl Scene<'_> {
                 bytes,
                 within,
                 is_shortened: timeouts.is_shortened(within),
+                is_program_late: false,
             };
             if within.is_zero() || load.is_full(now, demand) {
                 outcomes[at].refused += 1;
@@ -256,6 +257,7 @@ const HURRIED: Demand = Demand {
     bytes: 1000,
     within: Duration::from_millis(4),
     is_shortened: false,
+    is_program_late: false,
 };
 
 /// Sends so many calls at once, and returns them as they are after `took_ms`.
@@ -416,7 +418,12 @@ fn deliver(
         program.is_full(refused_ns, demand);
     }
     for call in calls {
-        program.delivered(call, [Duration::from_millis(took_ms), within], || *now_ns);
+        program.delivered(
+            call,
+            [Duration::from_millis(took_ms), within],
+            false,
+            || *now_ns,
+        );
     }
 }
 
@@ -450,7 +457,18 @@ fn a_program_that_its_refusals_slow_down_keeps_its_threads_busy() {
     (0..3).for_each(|_| deliver(&program, now_ns, 64, [5, 4], false));
     (0..100).for_each(|_| deliver(&program, now_ns, 2, [15, 4], false));
     let within = Duration::from_millis(20);
-    let whole = Demand { within, ..HURRIED };
+    let whole = Demand {
+        within,
+        is_program_late: true,
+        ..HURRIED
+    };
     let _busy = Vec::from_iter((0..32).map(|_| program.enter(whole)));
     assert!(program.is_full(*now_ns, HURRIED) && !program.is_full(*now_ns, whole));
+}
+
+#[test]
+fn calls_that_fail_in_a_programs_queue_count_also_with_constant_timeouts() {
+    let program = Program::default();
+    program.delivered(None, [2 * HURRIED.within, HURRIED.within], true, || START);
+    assert!(program.watched_at(|| START).is_some());
 }

@@ -113,12 +113,18 @@ impl Gate<'_> {
     }
 
     /// Records that the caller has its result, `took` after the call's beginning. A call that has
-    /// failed because of a node is not recorded.
+    /// failed is recorded only if it has spent its time in a queue of the binding.
     #[inline]
-    pub fn delivered(self, call: Option<InFlight>, took: Duration, deadline: Option<Duration>) {
+    pub fn delivered(
+        self,
+        call: Option<InFlight>,
+        took: Duration,
+        deadline: Option<Duration>,
+        has_failed: bool,
+    ) {
         if self.0.sheds_load {
             let within = deadline.unwrap_or(self.0.config.deadline);
-            (self.0.overloads.program).delivered(call, [took, within], now_ns);
+            (self.0.overloads.program).delivered(call, [took, within], has_failed, now_ns);
         }
     }
 }

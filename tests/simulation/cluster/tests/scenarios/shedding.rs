@@ -292,7 +292,7 @@ fn a_program_that_is_overloaded_itself_still_sends_its_calls_to_a_silent_node() 
             |time| gate.admit([(&table, Keys::from(&[0][..]), &pull_within(time))].into_iter());
         let overload = || {
             for time in (1..200).map(|at| SHORT / 10 * (1 + at % 10)) {
-                gate.delivered(admit(100 * SHORT).unwrap(), 2 * SHORT, Some(time));
+                gate.delivered(admit(100 * SHORT).unwrap(), 2 * SHORT, Some(time), false);
             }
         };
         overload();
