@@ -1,62 +1,38 @@
-//! Pre-vote: decides when this member starts an election, and answers other members' pre-votes.
+//! The election timer: decides when this member starts a pre-vote, and answers those of others.
 //!
-//! Raft's own timer starts an election without asking anyone. A member that was paused for a second
-//! would then depose a leader that all others still hear, and so would a leader's slow disk. Here a
-//! member that hears no leader asks the others first, and starts an election only if a majority
-//! would vote for it. A leader that is alive but busy says so and is given more time. A dead leader
-//! does not answer, and is replaced at once.
+//! A member that hears no leader asks that leader first. A leader that is alive but waits for its
+//! disk says so, and is given more time. Otherwise openraft runs a pre-vote, and starts an election
+//! only if a majority would vote for the member. So a member that was paused deposes nobody.
 //!
 //! A leader whose disk is full cannot accept commands. It stops its heartbeats for a while, so that
 //! a member with free space is elected. If there is none it resumes, because renewing leases needs
 //! no disk.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use futures::future::join_all;
 use mneme_host::sync::lock;
 use mneme_net::background::boxed;
 use mneme_proto::mix64::mix64;
-use openraft::{LogId, Membership, ServerState};
-use tokio::task::JoinSet;
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::VoteRequest;
+use openraft::{Instant as _, ServerState};
 use tokio::time::{Instant, sleep};
 
-use crate::limits::{
-    ELECTION_ASK, ELECTION_MAX_MS, ELECTION_MIN_MS, LEAD_BUSY, LEAD_DOUBT_MS, LEAD_LEASE,
-};
-use crate::log_store::LogStore;
+use crate::limits::{ELECTION_ASK, ELECTION_MAX_MS, ELECTION_MIN_MS, LEAD_BUSY, LEAD_DOUBT_MS};
+use crate::log_store::database::CatalogueStore;
 use crate::network::message::{Content, Reply};
 use crate::network::transport::Transport;
-use crate::raft::{DiskId, MemberId, MemberNode, Raft};
-
-/// A member's last contact with a leader or candidate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct LastContact {
-    /// The time since the member last heard a leader or voted.
-    quiet: Duration,
-    /// Whether that contact was with a leader. Otherwise it voted for a candidate, possibly itself.
-    leader: bool,
-}
-
-/// The id of a log's last entry.
-type LogEnd = Option<LogId<MemberId>>;
-
-/// Whether a member would vote for a candidate at this moment, by the rules that Raft applies.
-fn would_vote(heard: LastContact, mine: LogEnd, candidate: LogEnd) -> bool {
-    // A member that has just voted waits for the outcome of that election.
-    let wait = if heard.leader {
-        LEAD_LEASE
-    } else {
-        ELECTION_ASK
-    };
-    heard.quiet > wait && mine <= candidate
-}
+use crate::raft::{DiskId, MemberId, Membership, Vote};
+use crate::records::LogId;
+use crate::state_machine::Raft;
 
 /// Whether `group` lists `member` as a voter on this `disk`. The disk must match because a member
 /// that lost its disk replays the log from the start. It then sees old memberships in which it was
 /// a voter, perhaps the only one, and must not act on them.
-fn has_vote(group: &Membership<MemberId, MemberNode>, member: MemberId, disk: DiskId) -> bool {
+fn has_vote(group: &Membership, member: MemberId, disk: DiskId) -> bool {
     let votes = group.voter_ids().any(|voter| voter == member);
     votes && group.get_node(&member).is_some_and(|n| n.disk == disk)
 }
@@ -86,12 +62,11 @@ impl ElectionTimeout {
     }
 }
 
-/// A member's pre-vote state and election timer.
+/// A member's election timer.
 pub struct Elections {
     raft: Raft,
-    log: LogStore,
+    store: CatalogueStore,
     transport: Transport,
-    started: Instant,
     /// Since when this member's disk has been full.
     full: Mutex<Option<Instant>>,
     /// Whether this member has heard no leader for longer than an election takes.
@@ -99,15 +74,14 @@ pub struct Elections {
 }
 
 impl Elections {
-    /// Starts the election timer of the member that owns `raft`, `log` and `transport`. The timer
+    /// Starts the election timer of the member that owns `raft`, `store` and `transport`. The timer
     /// runs until the returned value is dropped.
-    pub fn start(raft: Raft, log: LogStore, transport: Transport) -> Arc<Self> {
+    pub fn start(raft: Raft, store: CatalogueStore, transport: Transport) -> Arc<Self> {
         let disk = transport.me().1.disk;
         let elections = Arc::new(Self {
             raft,
-            log,
+            store,
             transport,
-            started: Instant::now(),
             full: Mutex::default(),
             alone: AtomicBool::new(false),
         });
@@ -115,8 +89,8 @@ impl Elections {
         elections
     }
 
-    /// Answers the pre-vote of a member whose log ends at `candidate`.
-    pub async fn advise(&self, candidate: LogEnd) -> Reply {
+    /// Answers the pre-vote of `candidate`, whose log ends at `log_end`.
+    pub async fn advise(&self, candidate: MemberId, log_end: Option<LogId>) -> Reply {
         // Use the metrics instead of asking Raft's core, which may be waiting for the disk.
         if self.leads() {
             return if self.gives_way() {
@@ -125,27 +99,25 @@ impl Elections {
                 Reply::Leads
             };
         }
-        // Refuse the vote if Raft has stopped or the log cannot be read.
-        Reply::Votes(match (self.last_contact().await, self.log.end()) {
-            (Some(heard), Ok(mine)) => would_vote(heard, mine, candidate),
-            _ => false,
-        })
+        // A member that has just voted waits for the outcome of that election.
+        if self.quiet().await.is_none_or(|quiet| quiet <= ELECTION_ASK) {
+            return Reply::Votes(false);
+        }
+        // The message has no term. With the highest, only the leader's lease and the logs decide.
+        let request = VoteRequest::new(Vote::new(u64::MAX, candidate), log_end.map(Into::into));
+        let response = self.raft.pre_vote(request).await;
+        Reply::Votes(response.is_ok_and(|response| response.vote_granted))
     }
 
     fn leads(&self) -> bool {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         metrics.state == ServerState::Leader && metrics.running_state.is_ok()
     }
 
     /// Whether this member has heard no leader for longer than an election takes.
     pub fn hears_nobody(&self) -> bool {
         self.alone.load(Ordering::Relaxed) && !self.leads()
-    }
-
-    /// Whether this member's disk has room for entries.
-    pub fn has_room(&self) -> bool {
-        self.log.has_room().is_ok()
     }
 
     /// Whether this member's disk has recently become full, so that it lets another member lead.
@@ -156,7 +128,7 @@ impl Elections {
 
     /// Checks the disk for free space and records the result. Returns whether there is enough.
     fn check_disk(&self) -> bool {
-        let room = self.log.has_room();
+        let room = self.store.has_room();
         let mut full = lock(&self.full);
         match &room {
             Ok(()) if full.take().is_some() => tracing::info!("the disk has room again"),
@@ -173,49 +145,35 @@ impl Elections {
         room.is_ok()
     }
 
-    /// This member's last contact, or `None` if Raft has stopped.
-    async fn last_contact(&self) -> Option<LastContact> {
-        let started = self.started;
-        let heard = self.raft.with_raft_state(move |state| LastContact {
-            quiet: state.vote_last_modified().unwrap_or(started).elapsed(),
-            leader: state.vote_ref().is_committed(),
-        });
-        heard.await.ok()
+    /// The time since this member has started, heard a leader or voted. `None` if Raft has stopped.
+    async fn quiet(&self) -> Option<Duration> {
+        let heard = self
+            .raft
+            .with_raft_state(|state| state.vote_last_modified());
+        Some(heard.await.ok()?.map_or(Duration::MAX, |at| at.elapsed()))
     }
 
-    /// Runs a pre-vote, and returns whether a majority would elect this member. `quiet` is how long
-    /// it has heard no leader.
-    async fn wins_pre_vote(&self, quiet: Duration) -> bool {
-        let membership = self.raft.metrics().borrow().membership_config.clone();
-        let membership = membership.membership();
-        let Ok(end) = self.log.end() else {
-            return false;
-        };
-        let me = self.transport.me().0;
-        let mut asked = JoinSet::new();
-        for (&id, node) in membership.nodes().filter(|(id, _)| **id != me) {
-            let transport = self.transport.clone();
-            let node = node.clone();
-            let ask = Content::Election(end);
-            asked.spawn(async move { (id, transport.send(id, &node, ask, ELECTION_ASK).await) });
-        }
-        let mut votes = BTreeSet::from([me]);
-        while let Some(answer) = asked.join_next().await {
-            match answer {
-                Ok((_, Ok(Reply::Leads))) if quiet < LEAD_BUSY => return false,
-                Ok((id, Ok(Reply::Votes(true)))) => drop(votes.insert(id)),
-                _ => {}
-            }
-        }
-        let mut majorities = membership.get_joint_config().iter();
-        majorities.all(|voters| voters.intersection(&votes).count() * 2 > voters.len())
+    /// Whether a leader answers. Asks the member that this one has last followed or voted for, and
+    /// the standbys: openraft does not ask those, although one may have been promoted and elected.
+    async fn leader_answers(&self, group: &Membership) -> bool {
+        let leader = self.raft.metrics().borrow_watched().vote.leader_id.node_id;
+        let ids = group.non_write_voter_ids().chain([leader]);
+        let others = ids.filter(|id| *id != self.transport.me().0);
+        let asked = Vec::from_iter(others.filter_map(|id| {
+            let question = Content::PreVote(None);
+            Some((self.transport).send(id, group.get_node(&id)?, question, ELECTION_ASK))
+        }));
+        let replies = join_all(asked).await;
+        replies
+            .iter()
+            .any(|reply| matches!(reply, Ok(Reply::Leads)))
     }
 
-    /// Starts an election if this member is a voter, its election timeout has expired, and it wins
-    /// the pre-vote. Returns the time until the next check, or `None` if Raft has stopped.
+    /// Starts a pre-vote if this member is a voter, its election timeout has expired, and no leader
+    /// answers. Returns the time until the next check, or `None` if Raft has stopped.
     async fn elect_if_due(&self, timeout: &mut ElectionTimeout) -> Option<Duration> {
         let group = {
-            let metrics = self.raft.metrics().borrow().clone();
+            let metrics = self.raft.metrics().borrow_watched().clone();
             metrics.running_state.ok()?;
             metrics.membership_config.membership().clone()
         };
@@ -228,7 +186,7 @@ impl Elections {
         if self.leads() || !is_listed {
             return Some(timeout.duration);
         }
-        let quiet = self.last_contact().await?.quiet;
+        let quiet = self.quiet().await?;
         let unheard = quiet.as_millis() as u64 >= LEAD_DOUBT_MS;
         self.alone.store(unheard, Ordering::Relaxed);
         if !has_vote(&group, me, node.disk) {
@@ -240,9 +198,11 @@ impl Elections {
         if !alone && !has_room && quiet < LEAD_BUSY {
             return Some(timeout.duration);
         }
-        // Check again: a leader may have been elected during the pre-vote.
-        if self.wins_pre_vote(quiet).await && self.last_contact().await?.quiet >= quiet {
-            self.raft.trigger().elect().await.ok()?;
+        let is_busy = self.leader_answers(&group).await && quiet < LEAD_BUSY;
+        // Check again: this member may have voted or heard a leader meanwhile.
+        if !is_busy && self.quiet().await? >= quiet {
+            let with_pre_vote = !alone;
+            self.raft.trigger().elect(with_pre_vote).await.ok()?;
         }
         timeout.draw();
         Some(ELECTION_ASK / 2)
@@ -265,35 +225,8 @@ async fn run(elections: Weak<Elections>, disk: DiskId) {
 mod tests {
     use std::collections::BTreeMap;
 
-    use openraft::CommittedLeaderId;
-
     use super::*;
-
-    fn end(term: u64, index: u64) -> LogEnd {
-        Some(LogId::new(CommittedLeaderId::new(term, 1), index))
-    }
-
-    fn silence(after: Duration, leader: bool) -> LastContact {
-        let quiet = after + Duration::from_millis(1);
-        LastContact { quiet, leader }
-    }
-
-    #[test]
-    fn votes_are_refused_while_the_leader_is_heard() {
-        let votes = |heard| would_vote(heard, end(1, 5), end(1, 5));
-        assert!(!votes(silence(LEAD_LEASE / 2, true)));
-        assert!(votes(silence(LEAD_LEASE, true)));
-        // After a vote, a member also waits, but for a shorter time.
-        assert!(!votes(silence(ELECTION_ASK / 2, false)));
-        assert!(votes(silence(ELECTION_ASK, false)));
-    }
-
-    #[test]
-    fn a_log_that_ends_earlier_is_not_elected() {
-        let votes = |candidate| would_vote(silence(LEAD_LEASE, true), end(2, 5), candidate);
-        assert!(!votes(end(1, 9)) && !votes(end(2, 4)));
-        assert!(votes(end(2, 5)) && votes(end(3, 1)));
-    }
+    use crate::raft::MemberNode;
 
     #[test]
     fn a_member_votes_only_with_the_disk_that_the_group_knows() {
@@ -303,7 +236,7 @@ mod tests {
             MemberNode { address, disk }
         };
         let nodes = BTreeMap::from([(1, node(10)), (2, node(20))]);
-        let group = Membership::new(vec![BTreeSet::from([1])], nodes);
+        let group = Membership::new(vec![[1].into()], nodes).unwrap();
         assert!(has_vote(&group, 1, DiskId(10)));
         // Neither the same member on a new disk nor a learner has a vote.
         assert!(!has_vote(&group, 1, DiskId(11)));

@@ -6,6 +6,7 @@
 //! * [`planner`]: decides which copies are made again or moved, without I/O.
 //! * [`raft`], [`log_store`], [`state_machine`]: openraft over one redb file, with an fsync per
 //!   commit.
+//! * [`records`]: Raft's entries, votes and snapshots as members store and send them.
 //! * [`elections`]: decides when a member starts an election, so that a healthy leader is not
 //!   deposed.
 //! * [`network`]: Raft's messages between members, over mutual TLS.
@@ -49,6 +50,7 @@ pub mod network;
 pub mod placement;
 pub mod planner;
 pub mod raft;
+pub mod records;
 pub mod service;
 pub mod state;
 pub mod state_machine;

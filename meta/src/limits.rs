@@ -24,12 +24,17 @@ pub(crate) const DISK_HUNG_AFTER: Duration = Duration::from_secs(5);
 /// How often a snapshot that waits for disk space checks again.
 pub const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
 
-/// Raft's heartbeat setting, at which openraft really sends one every 150 ms. It is also the
-/// timeout for followers to answer a quorum round.
-pub const HEARTBEAT_MS: u64 = 100;
+/// How often the leader sends a heartbeat.
+pub const HEARTBEAT_MS: u64 = 150;
 
-/// A member refuses votes for this long after it has heard from a leader, so two heartbeats may be
-/// lost.
+/// The timeout of a heartbeat. The next one waits for it, so a quorum round has two attempts.
+pub(crate) const HEARTBEAT_WAIT: Duration = Duration::from_millis(ELECTION_MIN_MS / 2);
+
+/// The timeout for sending a batch of entries, which the follower syncs before it answers.
+pub(crate) const APPEND_WAIT: Duration = Duration::from_secs(1);
+
+/// A member refuses votes for this long after it has heard from a leader, so a heartbeat may be
+/// lost. It is also how long a quorum round waits for the followers.
 pub const LEAD_LEASE: Duration = Duration::from_millis(400);
 
 /// The shortest silence of the leader after which a member starts a pre-vote.
@@ -40,7 +45,7 @@ pub const ELECTION_MIN_MS: u64 = LEAD_LEASE.as_millis() as u64;
 pub const ELECTION_MAX_MS: u64 = 550;
 
 /// The timeout of a pre-vote. It is long enough for a running leader on a busy host to answer. If
-/// the leader was killed, the election starts after this timeout.
+/// the leader was killed, the other members are asked after this timeout.
 pub const ELECTION_ASK: Duration = Duration::from_millis(200);
 
 /// A leader that answers pre-votes but has sent no heartbeat for this long has a hanging disk, and
@@ -67,7 +72,7 @@ pub const ENTRIES_KEPT: u64 = SNAPSHOT_EVERY_ENTRIES / 4;
 
 /// The pause before resending to a member that did not answer. It is well below the election
 /// timeout, so that one lost packet does not cause an election.
-pub const MEMBER_RETRY: Duration = Duration::from_millis(HEARTBEAT_MS / 2);
+pub const MEMBER_RETRY: Duration = Duration::from_millis(50);
 
 /// The timeout for connecting to another member. It allows for a handshake on a busy host.
 pub const MEMBER_DIAL: Duration = Duration::from_secs(2);
@@ -82,7 +87,8 @@ pub const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
 pub const MESSAGE_BYTES_MAX: usize = mneme_proto::limits::FRAME_BODY_BYTES_MAX as usize;
 
 const _: () = assert!(SNAPSHOT_PIECE_BYTES < MESSAGE_BYTES_MAX / 4);
-const _: () = assert!(LEAD_LEASE.as_millis() as u64 > 2 * (HEARTBEAT_MS * 3 / 2));
+const _: () = assert!(APPEND_BYTES < MESSAGE_BYTES_MAX / 4);
+const _: () = assert!(LEAD_LEASE.as_millis() as u64 > 2 * HEARTBEAT_MS);
 const _: () = assert!(VOTE_WAIT_MS < LEAD_LEASE.as_millis() as u64);
 const _: () = assert!(ELECTION_MAX_MS < LEAD_BUSY.as_millis() as u64);
 const _: () = assert!(ELECTION_MIN_MS < ELECTION_MAX_MS);
@@ -96,9 +102,9 @@ pub const LEAD_DOUBT_MS: u64 = 2 * ELECTION_MAX_MS;
 /// The timeout of a quorum round. It lets a newly elected leader commit its first entry.
 pub const ROUND_WAIT: Duration = Duration::from_secs(1);
 
-/// Attempts of a quorum round. More would delay telling a client that the leader has lost its
-/// followers.
-pub const ROUND_TRIES: u32 = 3;
+/// Attempts of a write that Raft refuses because no quorum has answered lately. A quorum round
+/// precedes each repetition, so a second one is rare.
+pub(crate) const WRITE_TRIES: u32 = 4;
 
 /// The capacity of the queue of requests that wait for a quorum round. Further requests wait to
 /// enter it.
@@ -131,9 +137,12 @@ pub const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// until its address is stored.
 pub const ADDRESS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The most log entries in one Raft message. A lagging member must sync them all before the next
-/// heartbeat is due, or the leader sends the same entries again.
+/// The most log entries in one Raft message. A member must sync them within `APPEND_WAIT`, or the
+/// leader sends the same entries again.
 pub const ENTRIES_AT_ONCE: u64 = 32;
+
+/// The most bytes of entries in one Raft message, unless it has only one entry.
+pub const APPEND_BYTES: usize = 1 << 20;
 
 /// How long a restarted member waits for the members named by `--join` to report their cluster id.
 pub const SEEDS_WAIT: Duration = Duration::from_secs(1);

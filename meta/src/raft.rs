@@ -1,9 +1,11 @@
 //! openraft as the catalogue uses it: its types and its timing.
 
+use std::fmt;
 use std::sync::Arc;
 
 use mneme_host::limit;
-use openraft::{Config, SnapshotPolicy};
+use openraft::type_config::alias;
+use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{
@@ -31,22 +33,37 @@ pub struct MemberNode {
 }
 
 openraft::declare_raft_types!(
-    /// The catalogue's Raft group: commands in, outcomes out, snapshots as one record.
+    /// The catalogue's Raft group: commands in, outcomes out.
     pub TypeConfig:
         D = Command,
         R = Outcome,
         NodeId = MemberId,
         Node = MemberNode,
-        Entry = openraft::Entry<TypeConfig>,
-        SnapshotData = Vec<u8>,
-        AsyncRuntime = openraft::TokioRuntime,
 );
 
-/// A running member.
-pub type Raft = openraft::Raft<TypeConfig>;
+/// A term and its leader. In one term, a member with a higher id can replace a lower one.
+pub type LeaderId = alias::LeaderIdOf<TypeConfig>;
+/// openraft's id of an entry.
+pub type LogId = alias::LogIdOf<TypeConfig>;
+/// openraft's vote.
+pub type Vote = alias::VoteOf<TypeConfig>;
+/// openraft's entry of the log.
+pub type Entry = alias::EntryOf<TypeConfig>;
+/// openraft's voters and standbys.
+pub type Membership = openraft::Membership<MemberId, MemberNode>;
+/// A membership with the id of its entry.
+pub type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+/// openraft's description of a snapshot.
+pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+/// A description, and the state as one record.
+pub type Snapshot = alias::SnapshotOf<TypeConfig, Vec<u8>>;
 
-/// What the methods of openraft's storage traits return.
-pub(crate) type StorageResult<T> = Result<T, openraft::StorageError<MemberId>>;
+/// openraft requires this for its log lines.
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a command")
+    }
+}
 
 /// Timing and snapshot policy, from [`limits`](crate::limits).
 #[must_use]
@@ -60,6 +77,9 @@ pub fn config() -> Arc<Config> {
         enable_elect: false,
         election_timeout_min: VOTE_WAIT_MS,
         election_timeout_max: LEAD_LEASE.as_millis() as u64,
+        // A restarted leader is a follower, and needs a pre-vote like any other.
+        enable_leader_restore: Some(false),
+        removed_leader_step_down: StepDownPolicy::After(0),
         install_snapshot_timeout: INSTALL_SNAPSHOT_MS,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(limit!(SNAPSHOT_EVERY_ENTRIES)),
         max_in_snapshot_log_to_keep: limit!(ENTRIES_KEPT),

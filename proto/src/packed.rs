@@ -32,7 +32,7 @@ where
     S: Fallible<Error: Source> + Allocator + Writer + ?Sized,
 {
     fn serialize_with(field: &T, to: &mut S) -> Result<PackedResolver, S::Error> {
-        let bytes = postcard::to_stdvec(field).into_error()?;
+        let bytes = postcard::to_vec(field).into_error()?;
         let at = ArchivedVec::<u8>::serialize_from_slice(&bytes, to)?;
         Ok(PackedResolver(bytes.len(), at))
     }

@@ -147,7 +147,7 @@ mod tests {
             name: "a".into(),
             number,
         };
-        let old = postcard::to_stdvec(&[first(1), first(2)]).expect("room");
+        let old = postcard::to_vec(&[first(1), first(2)]).expect("room");
         let read = reading(1, || postcard::from_bytes::<[Third; 2]>(&old)).expect("both");
         let third = |number| Third {
             name: "a".into(),
@@ -161,7 +161,7 @@ mod tests {
             third: vec![8],
             ..third(1)
         };
-        let bytes = postcard::to_stdvec(&new).expect("room");
+        let bytes = postcard::to_vec(&new).expect("room");
         assert_eq!(postcard::from_bytes::<Third>(&bytes).expect("today's"), new);
         assert!(
             reading(2, || postcard::from_bytes::<Third>(&bytes)).is_ok_and(|r| r.third.is_empty())

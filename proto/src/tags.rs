@@ -24,6 +24,7 @@
 //! serde passes no context to a field, so the section in use is kept in a thread-local.
 
 use std::cell::RefCell;
+use std::convert::Infallible;
 use std::mem::{ManuallyDrop, replace};
 
 use rkyv::Place;
@@ -109,9 +110,18 @@ pub enum TagError {
     #[error("it has a field of a newer release (tag {0}): upgrade the older process")]
     Unknown(u16),
     /// The bytes are not a valid section.
-    #[error("its tagged fields are damaged: {0}")]
-    Damaged(#[from] postcard::Error),
+    #[error("its tagged fields are damaged")]
+    Damaged,
 }
+
+impl<P, F> From<postcard::DeserializerError<P, F>> for TagError {
+    fn from(_: postcard::DeserializerError<P, F>) -> Self {
+        Self::Damaged
+    }
+}
+
+/// A value's `Serialize` has failed.
+pub type EncodeError = postcard::SerializerError<Infallible, Infallible>;
 
 /// The values of one field.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -197,7 +207,7 @@ impl Section {
     /// Encodes the columns.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        postcard::to_stdvec(&self.0).expect("numbers and bytes always encode")
+        postcard::to_vec(&self.0).expect("numbers and bytes always encode")
     }
 
     /// Decodes the columns at the start of `bytes`, and returns the bytes after them.
@@ -206,7 +216,7 @@ impl Section {
     /// [`TagError::Damaged`], also for more than `TAGS_MAX` columns (I-12).
     pub fn split(bytes: &[u8]) -> Result<(Self, &[u8]), TagError> {
         if postcard::from_bytes::<usize>(bytes)? > TAGS_MAX {
-            return Err(postcard::Error::DeserializeBadEncoding.into());
+            return Err(TagError::Damaged);
         }
         let (columns, rest) = postcard::take_from_bytes(bytes)?;
         Ok((Self(columns), rest))
@@ -242,9 +252,7 @@ pub fn cluster_version(message: &[u8]) -> u32 {
 impl<const NUMBER: u16, const CLUSTER_VERSION: u32> Tag<NUMBER, CLUSTER_VERSION> {
     /// Counts an occurrence of the field, and calls `visit` with its number. Returns the default if
     /// no section is in use.
-    fn occur<T: Default>(
-        visit: impl FnOnce(&mut Column, u32) -> postcard::Result<T>,
-    ) -> postcard::Result<T> {
+    fn occur<T: Default, E>(visit: impl FnOnce(&mut Column, u32) -> Result<T, E>) -> Result<T, E> {
         IN_USE.with_borrow_mut(|in_use| {
             let Some(Section(columns)) = &mut **in_use else {
                 return Ok(T::default());
@@ -265,16 +273,16 @@ impl<const NUMBER: u16, const CLUSTER_VERSION: u32> Tag<NUMBER, CLUSTER_VERSION>
         })
     }
 
-    pub(crate) fn put<T: Serialize + Default + PartialEq>(value: &T) -> postcard::Result<()> {
+    pub(crate) fn put<T: Serialize + Default + PartialEq>(value: &T) -> Result<(), EncodeError> {
         Self::occur(|column, occurrence| {
             if *value != T::default() {
-                postcard::to_io(&(occurrence, value), &mut column.values)?;
+                postcard::to_extend(&(occurrence, value), &mut column.values)?;
             }
             Ok(())
         })
     }
 
-    pub(crate) fn take<T: DeserializeOwned + Default>() -> postcard::Result<T> {
+    pub(crate) fn take<T: DeserializeOwned + Default>() -> Result<T, TagError> {
         Self::occur(|column, occurrence| {
             let unread = &column.values[column.read_bytes..];
             if unread.is_empty() || postcard::from_bytes::<u32>(unread)? != occurrence {

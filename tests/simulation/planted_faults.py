@@ -223,10 +223,11 @@ FAULTS = [
     Fault(
         "catalogue-renews-without-quorum",
         "meta/src/service/rounds.rs",
-        "match raft.ensure_linearizable().await {",
-        "let own = raft.metrics().borrow().clone();\n"
+        "match round.await {",
+        "let own = openraft::async_runtime::WatchReceiver::borrow_watched(&raft.metrics())\n"
+        ".clone();\n"
         "if $ON && own.state.is_leader() { return Ok(own.current_term); }\n"
-        "match raft.ensure_linearizable().await {",
+        "match round.await {",
     ),
     Fault(
         "catalogue-keeps-the-epoch",
@@ -236,9 +237,12 @@ FAULTS = [
     ),
     Fault(
         "catalogue-purges-before-snapshot",
-        "meta/src/log_store/mod.rs",
-        "self.until_covered(log_id).await;",
-        "if $ON { Ok(()) } else { self.until_covered(log_id).await };",
+        "meta/src/state_machine/mod.rs",
+        "let kept = meta.clone();",
+        "if $ON && let Some(last) = meta.last_log_id {\n"
+        "let mut log = crate::log_store::LogStore::open(self.store.clone())?;\n"
+        "openraft::storage::RaftLogStorage::purge(&mut log, last).await?; }\n"
+        "let kept = meta.clone();",
     ),
     Fault(
         "catalogue-counts-tables-from-one",

@@ -6,6 +6,7 @@
 //! Methods take a member's id, which starts at 1, and a node's index, which starts at 0. All of
 //! them panic on failure.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
@@ -88,6 +89,8 @@ pub struct Topology {
     pub disk: Option<(u64, SmallDisk)>,
     /// Whether the processes are started without `--http`.
     pub without_http: bool,
+    /// The members that run another binary than this build's, by their ids.
+    pub binaries: BTreeMap<u64, PathBuf>,
 }
 
 impl Topology {
@@ -119,7 +122,9 @@ impl Topology {
         let paths = files.path_options(&data, &name);
         let http = self.http_option();
         let line = format!("meta --id {id} --listen {listen} {start} {paths} {http}");
-        spawn(&name, before, self.namespace(id as u32).as_deref(), &line)
+        let binary = self.binaries.get(&id).cloned().unwrap_or_else(binary);
+        let namespace = self.namespace(id as u32);
+        spawn(&binary, &name, before, namespace.as_deref(), &line)
     }
 }
 
@@ -194,10 +199,10 @@ pub struct Fleet {
     files: ClusterFolder,
 }
 
-/// Runs `mneme` with the arguments in `line`, after the shell command `before`.
-fn spawn(name: &str, before: &str, namespace: Option<&str>, line: &str) -> Process {
+/// Runs `binary` with the arguments in `line`, after the shell command `before`.
+fn spawn(binary: &Path, name: &str, before: &str, namespace: Option<&str>, line: &str) -> Process {
     let enter = namespace.map_or_else(String::new, |name| format!("ip netns exec {name}"));
-    let line = format!("{before} && exec {enter} '{}' {line}", binary().display());
+    let line = format!("{before} && exec {enter} '{}' {line}", binary.display());
     Process::of(Path::new("sh"), name, ["-c", &line])
 }
 
@@ -357,7 +362,7 @@ impl Fleet {
         );
         let before = setup.before.as_deref().unwrap_or("true");
         let namespace = setup.host.as_ref().map(|(namespace, _)| namespace.as_str());
-        spawn(&name, before, namespace, &line)
+        spawn(&binary(), &name, before, namespace, &line)
     }
 
     fn name(&self, node: usize) -> String {
@@ -588,7 +593,7 @@ impl Fleet {
         let join = self.addresses.join(",");
         let paths = self.path_options(&self.path(&format!("twin{id}")), &format!("m{id}"));
         let line = format!("meta --id {id} --listen {listen} --join {join} {paths}");
-        spawn("another member", "true", None, &line)
+        spawn(&binary(), "another member", "true", None, &line)
     }
 
     /// The members as `meta list` shows them; none while nobody answers.

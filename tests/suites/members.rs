@@ -1,9 +1,11 @@
 //! Three members as processes: the catalogue outlives any one of them.
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mneme_tests::fleet::Group;
+use mneme_proto::grant::Level;
+use mneme_tests::fleet::{Group, Start, Topology};
 use mneme_tests::limits::{env_number, pace, short_or_soak};
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
 use mneme_tests::wait::wait_for;
@@ -211,5 +213,53 @@ fn a_cluster_in_one_process_outlives_members_that_were_taken_out() {
         dev.start_all_with(&["--members", "3", "--memory", "dram:64MiB"]);
         assert_eq!(members(&dev), 3, "in place of {removed:?}");
         let _ = Rows::open(&dev.client(), "t");
+    }
+}
+
+/// So many entries make a debug build take a snapshot, and purge the log beyond the first of them.
+const ENTRIES_TO_PURGE: usize = 520;
+
+/// Lets `follower` miss a part of the log that is then purged. `leader` must be elected with its
+/// vote, and commits nothing until it has installed a snapshot. The entries are grants on `table`.
+fn catch_up_by_snapshot(group: &mut Fleet, leader: u64, follower: u64, table: &str) {
+    let third = 1 + 2 + 3 - leader - follower;
+    let client = connect_with(group.config(), |config| config.deadline = limits::SOON);
+    let grant = |number: usize| {
+        let granted = client.grant(table, &format!("c{}", number % 50), Some(Level::Read));
+        granted.unwrap_or_else(|error| panic!("{leader} leads {follower}: {error}"));
+    };
+    group.member(follower).kill();
+    let _ = Rows::create(&client, hashed(table, 1, sgd(1.0)));
+    (0..ENTRIES_TO_PURGE).for_each(grant);
+    group.member(third).kill();
+    group.member(leader).kill();
+    group.launch_member(leader, Start::FromDisk);
+    group.start_member(follower);
+    grant(0);
+    assert_eq!(group.leader(), leader);
+    group.start_member(third);
+}
+
+/// Each member in turn leads one of the other release, and at last opens its file with that one.
+#[test]
+#[ignore = "needs released binaries"]
+fn members_of_two_releases_elect_replicate_and_exchange_snapshots() {
+    let released = std::env::var_os("MNEME_RELEASED").map(PathBuf::from);
+    let released = released.expect("set MNEME_RELEASED to what scripts/released_binaries prints");
+    let run_released = |ids: &[u64]| ids.iter().map(|id| (*id, released.clone())).collect();
+    let mut group = Group::start_at(Topology {
+        binaries: run_released(&[1, 3]),
+        ..Topology::default()
+    });
+    catch_up_by_snapshot(&mut group, 1, 2, "a");
+    catch_up_by_snapshot(&mut group, 2, 1, "b");
+    group.topology.binaries = run_released(&[2]);
+    catch_up_by_snapshot(&mut group, 1, 2, "c");
+    catch_up_by_snapshot(&mut group, 2, 1, "d");
+    let client = group.client();
+    for table in ["a", "b", "c", "d"] {
+        let grants = client.grants(table).expect("its grants");
+        let read_only = grants.iter().filter(|grant| grant.level == Level::Read);
+        assert_eq!(read_only.count(), 50, "{table}");
     }
 }

@@ -247,7 +247,7 @@ impl Index {
 
     /// Appends the index to its file, and returns its chunk.
     pub(crate) fn write(&self, to: &mut ChunkWriter) -> Result<ChunkRef, Error> {
-        let payload = postcard::to_stdvec(self).expect("an index holds only plain values");
+        let payload = postcard::to_vec(self).expect("an index holds only plain values");
         to.append(Kind::Index, &[&payload])
     }
 

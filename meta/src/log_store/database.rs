@@ -16,7 +16,8 @@
 //!              "state"     -> record(State)
 //! ```
 //!
-//! Every commit is one fsync. redb locks the file, so a second process is refused.
+//! The types are those of [`records`](crate::records). Every commit is one fsync. redb locks the
+//! file, so a second process is refused.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,7 +26,6 @@ use mneme_host::blocking::spawn_blocking;
 use mneme_host::disk;
 use mneme_net::private;
 use mneme_proto::version::CATALOGUE_VERSION_FIRST;
-use openraft::{LogId, SnapshotMeta};
 use redb::{
     Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, Table,
     TableDefinition, WriteTransaction,
@@ -36,7 +36,8 @@ use tokio::sync::watch;
 
 use crate::limits::{DISK_FLOOR_BYTES, DISK_FREE_MIN_BYTES, STORE_CACHE_BYTES};
 use crate::log_store::format::{self, FormatError};
-use crate::raft::{DiskId, MemberId, MemberNode};
+use crate::raft::{DiskId, MemberId};
+use crate::records::{LogId, SnapshotMeta};
 
 /// Raft's log by index.
 pub(crate) const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
@@ -58,9 +59,6 @@ pub(super) const COMMITTED: &str = "committed";
 pub(super) const PURGED: &str = "purged";
 pub(crate) const META: &str = "meta";
 pub(crate) const STATE: &str = "state";
-
-/// The description of a snapshot.
-pub(crate) type Meta = SnapshotMeta<MemberId, MemberNode>;
 
 /// Why a member's data directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -152,6 +150,13 @@ macro_rules! from_redb {
     )*};
 }
 from_redb!(TransactionError, TableError, StorageError, CommitError);
+
+/// openraft's storage traits return this error, and the member stops on it.
+impl From<StoreError> for std::io::Error {
+    fn from(error: StoreError) -> Self {
+        Self::other(error)
+    }
+}
 
 /// An open store. Clones share it, and the file's lock is released when the last is dropped.
 #[derive(Debug, Clone)]
@@ -340,9 +345,9 @@ impl CatalogueStore {
     }
 
     /// The id of the last entry that the stored snapshot covers.
-    pub(super) fn snapshot_end(&self) -> Result<Option<LogId<MemberId>>, StoreError> {
-        let meta = self.read::<Meta>(SNAPSHOT, META)?;
-        Ok(meta.and_then(|meta| meta.last_log_id))
+    pub(super) fn snapshot_end(&self) -> Result<Option<LogId>, StoreError> {
+        let meta = self.read::<SnapshotMeta>(SNAPSHOT, META)?;
+        Ok(meta.and_then(|meta| meta.end))
     }
 
     /// Writes one record of the table `facts` and syncs it.
@@ -415,9 +420,9 @@ fn claim(database: &Database, member: MemberId, disk: DiskId) -> Result<Owner, S
 /// Whether entries were purged that the snapshot does not cover, so that the state cannot be
 /// rebuilt. Releases up to 0.4.0 purged the log before they had stored the leader's snapshot.
 fn has_gap(write: &WriteTransaction) -> Result<bool, StoreError> {
-    let purged: Option<LogId<MemberId>> = get(&write.open_table(FACTS)?, PURGED)?;
-    let snapshot: Option<Meta> = get(&write.open_table(SNAPSHOT)?, META)?;
-    Ok(purged > snapshot.and_then(|meta| meta.last_log_id))
+    let purged: Option<LogId> = get(&write.open_table(FACTS)?, PURGED)?;
+    let snapshot: Option<SnapshotMeta> = get(&write.open_table(SNAPSHOT)?, META)?;
+    Ok(purged > snapshot.and_then(|meta| meta.end))
 }
 
 /// Turns the file into that of a new disk. The member has lost entries that it has acknowledged, so

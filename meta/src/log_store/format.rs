@@ -28,7 +28,7 @@
 //! `CATALOGUE_VERSION`.
 
 use mneme_proto::since;
-use mneme_proto::tags::{Section, TagError};
+use mneme_proto::tags::{EncodeError, Section, TagError};
 use mneme_proto::version::{
     CATALOGUE_VERSION, CATALOGUE_VERSION_FIRST, CATALOGUE_VERSION_TAGGED, CLUSTER_VERSION_FIFTH,
     CLUSTER_VERSION_FOURTH, CLUSTER_VERSION_SIXTH, CLUSTER_VERSION_THIRD,
@@ -64,12 +64,10 @@ pub enum FormatError {
         found: u32,
     },
     /// The body does not decode.
-    #[error("{what} is damaged: {source}")]
+    #[error("{what} is damaged")]
     Damaged {
         /// The record.
         what: &'static str,
-        /// The error from postcard.
-        source: postcard::Error,
     },
     /// The value does not encode.
     #[error("{what} cannot be written: {source}")]
@@ -77,7 +75,7 @@ pub enum FormatError {
         /// The record.
         what: &'static str,
         /// The error from postcard.
-        source: postcard::Error,
+        source: EncodeError,
     },
 }
 
@@ -89,7 +87,7 @@ pub enum FormatError {
 pub fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, FormatError> {
     let written = since::writing(CATALOGUE_VERSION_FIRST, |version| {
         let head = version.to_le_bytes().to_vec();
-        let (record, section) = Section::collect(|| postcard::to_extend(value, head));
+        let (record, section) = Section::collect(|| postcard::serialize_with_flavor(value, head));
         let mut record = record?;
         if version >= CATALOGUE_VERSION_TAGGED {
             // A member that skipped an optional field would have another state than the others.
@@ -105,7 +103,7 @@ pub fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, Fo
 /// that answers requests refuses those that need format 5 too early.
 pub(crate) fn cluster_version<T: Serialize>(value: &T) -> u32 {
     since::writing(CATALOGUE_VERSION_TAGGED - 1, |version| {
-        let (_, section) = Section::collect(|| postcard::to_io(value, std::io::sink()));
+        let (_, section) = Section::collect(|| postcard::serialized_size(value));
         match version {
             ..CATALOGUE_VERSION_TAGGED => 0,
             CATALOGUE_VERSION_TAGGED => section.cluster_version().max(CLUSTER_VERSION_THIRD),
@@ -133,7 +131,7 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, record: &[u8]) -> Result<
         section.supply(|| Ok(postcard::from_bytes(body)?))
     });
     decoded.map_err(|error| match error {
-        TagError::Damaged(source) => FormatError::Damaged { what, source },
+        TagError::Damaged => FormatError::Damaged { what },
         // An unknown required field makes the record one of the next format, at least.
         TagError::Unknown(_) => FormatError::Newer {
             what,

@@ -13,233 +13,178 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
 
-use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
-use openraft::{AnyError, Entry, LogId, RaftLogReader, StorageError, StorageIOError, Vote};
+use openraft::RaftLogReader;
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use redb::{ReadableDatabase, ReadableTable};
-use tokio::sync::watch;
 
+use crate::limits::APPEND_BYTES;
 use crate::log_store::database::{COMMITTED, CatalogueStore, FACTS, LOG, PURGED, StoreError, VOTE};
-use crate::raft::{MemberId, StorageResult, TypeConfig};
-
-type LogEntry = Entry<TypeConfig>;
+use crate::raft::{self, TypeConfig};
+use crate::records::{Entry, LogId, Vote};
 
 /// The log of one member.
 #[derive(Debug, Clone)]
 pub struct LogStore {
     store: CatalogueStore,
-    /// Signals each snapshot that the state machine has installed, if the log has one.
-    installs: Option<watch::Receiver<()>>,
 }
 
 impl LogStore {
-    /// The log kept in `store`.
-    #[must_use]
-    pub fn new(store: CatalogueStore) -> Self {
-        Self {
-            store,
-            installs: None,
-        }
-    }
-
-    /// The log of a state machine, which keeps every entry until a stored snapshot covers it.
-    /// Finishes a purge that a crash has interrupted.
-    pub(crate) fn open(
-        store: CatalogueStore,
-        installs: watch::Receiver<()>,
-    ) -> Result<Self, StoreError> {
-        // openraft compares terms here, and so overlooks a short log that ends in a later term.
-        if let Some(covered) = store.snapshot_end()?
-            && Self::state(&store)?
-                .last_log_id
-                .is_none_or(|end| end.index < covered.index)
-        {
-            Self::remove_through(&store, covered)?;
-        }
-        let installs = Some(installs);
-        Ok(Self { store, installs })
-    }
-
-    /// Waits until the stored snapshot covers `id`. openraft 0.9 asks for a purge as soon as it has
-    /// handed the leader's snapshot to the state machine, which stores it in another task.
-    async fn until_covered(&mut self, id: LogId<MemberId>) -> Result<(), AnyError> {
-        while let Some(installs) = &mut self.installs
-            && self.store.snapshot_end().map_err(|e| AnyError::new(&e))? < Some(id)
-        {
-            let stopped = |_| AnyError::error("the leader's snapshot could not be stored");
-            installs.changed().await.map_err(stopped)?;
-        }
-        Ok(())
-    }
-
-    /// Checks that the disk has enough free space for more entries.
-    ///
-    /// # Errors
-    /// A message that gives the directory, its free space and the required minimum.
-    pub fn has_room(&self) -> Result<(), String> {
-        self.store.has_room()
-    }
-
-    /// If the stored vote says that `member` is the leader, marks it uncommitted, which forces an
-    /// election after a restart. Otherwise openraft would resume the old term and answer before the
-    /// log's last entries are committed. The member could then renew the lease of a node that one
-    /// of those entries declares dead (I-3).
+    /// The log kept in `store`. Finishes a purge that a crash has interrupted.
     ///
     /// # Errors
     /// [`StoreError`]: the disk cannot be read or written.
-    pub fn resign(&self, member: MemberId) -> Result<(), StoreError> {
-        let vote = self.store.read::<Vote<MemberId>>(FACTS, VOTE)?;
-        if let Some(mut vote) = vote.filter(|v| v.committed && v.leader_id.node_id == member) {
-            vote.committed = false;
-            self.store.write_fact(VOTE, &vote)?;
+    pub fn open(store: CatalogueStore) -> Result<Self, StoreError> {
+        let log = Self { store };
+        // openraft compares terms here, and so overlooks a short log that ends in a later term.
+        if let Some(covered) = log.store.snapshot_end()?
+            && log.end()?.is_none_or(|end| end.index < covered.index)
+        {
+            remove_through(&log.store, covered)?;
         }
-        Ok(())
+        Ok(log)
     }
 
-    /// The id of the log's last entry.
+    /// The id of the log's last entry, even if that was purged.
     ///
     /// # Errors
     /// [`StoreError`]: the disk cannot be read.
-    pub fn end(&self) -> Result<Option<LogId<MemberId>>, StoreError> {
-        Ok(Self::state(&self.store)?.last_log_id)
-    }
-
-    fn state(store: &CatalogueStore) -> Result<LogState<TypeConfig>, StoreError> {
-        let last_purged_log_id = store.read(FACTS, PURGED)?;
-        let log = store.database().begin_read()?.open_table(LOG)?;
-        let last = match log.last()? {
-            Some((_, record)) => Some(decode_entry(record.value())?.log_id),
-            None => last_purged_log_id,
-        };
-        Ok(LogState {
-            last_purged_log_id,
-            last_log_id: last,
-        })
-    }
-
-    fn read_range(&self, range: impl RangeBounds<u64>) -> Result<Vec<LogEntry>, StoreError> {
+    pub fn end(&self) -> Result<Option<LogId>, StoreError> {
         let log = self.store.database().begin_read()?.open_table(LOG)?;
-        log.range(range)?
-            .map(|item| decode_entry(item?.1.value()))
-            .collect()
-    }
-
-    fn write_entries(store: &CatalogueStore, entries: &[LogEntry]) -> Result<(), StoreError> {
-        let write = store.database().begin_write()?;
-        {
-            let mut log = write.open_table(LOG)?;
-            for entry in entries {
-                let record = format::encode("a log entry", entry)?;
-                log.insert(entry.log_id.index, record.as_slice())?;
-            }
+        match log.last()? {
+            Some((_, record)) => Ok(Some(decode_entry(record.value())?.id)),
+            None => self.store.read(FACTS, PURGED),
         }
-        Ok(write.commit()?)
     }
 
-    fn remove_from(store: &CatalogueStore, index: u64) -> Result<(), StoreError> {
-        let write = store.database().begin_write()?;
-        write.open_table(LOG)?.retain_in(index.., |_, _| false)?;
-        Ok(write.commit()?)
-    }
-
-    /// Purges entries up to `id`. The same commit stores `id`, so the log's start is always known.
-    fn remove_through(store: &CatalogueStore, id: LogId<MemberId>) -> Result<(), StoreError> {
-        let record = format::encode(PURGED, &id)?;
-        let write = store.database().begin_write()?;
-        write.open_table(FACTS)?.insert(PURGED, record.as_slice())?;
-        write
-            .open_table(LOG)?
-            .retain_in(..=id.index, |_, _| false)?;
-        Ok(write.commit()?)
+    /// Reads the first entry of `range`, and further ones while all fit into `bytes_max`.
+    fn read_range(
+        &self,
+        range: impl RangeBounds<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<raft::Entry>, StoreError> {
+        let log = self.store.database().begin_read()?.open_table(LOG)?;
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for item in log.range((range.start_bound().cloned(), range.end_bound().cloned()))? {
+            let (_, record) = item?;
+            bytes += record.value().len();
+            if bytes > bytes_max && !entries.is_empty() {
+                break;
+            }
+            entries.push(decode_entry(record.value())?.into());
+        }
+        Ok(entries)
     }
 }
 
-fn decode_entry(record: &[u8]) -> Result<LogEntry, StoreError> {
+pub(crate) fn decode_entry(record: &[u8]) -> Result<Entry, StoreError> {
     Ok(format::decode("a log entry", record)?)
 }
 
-/// Wraps a failure the way openraft reports it; the member stops on it.
-fn failed(
-    wrap: fn(AnyError) -> StorageIOError<MemberId>,
-) -> impl FnOnce(StoreError) -> StorageError<MemberId> {
-    move |error| wrap(AnyError::new(&error)).into()
+fn write_entries(store: &CatalogueStore, entries: &[Entry]) -> Result<(), StoreError> {
+    let write = store.database().begin_write()?;
+    {
+        let mut log = write.open_table(LOG)?;
+        for entry in entries {
+            let record = format::encode("a log entry", entry)?;
+            log.insert(entry.id.index, record.as_slice())?;
+        }
+    }
+    Ok(write.commit()?)
 }
 
+fn remove_from(store: &CatalogueStore, index: u64) -> Result<(), StoreError> {
+    let write = store.database().begin_write()?;
+    write.open_table(LOG)?.retain_in(index.., |_, _| false)?;
+    Ok(write.commit()?)
+}
+
+/// Purges entries up to `id`. The same commit stores `id`, so the log's start is always known.
+fn remove_through(store: &CatalogueStore, id: LogId) -> Result<(), StoreError> {
+    let record = format::encode(PURGED, &id)?;
+    let write = store.database().begin_write()?;
+    write.open_table(FACTS)?.insert(PURGED, record.as_slice())?;
+    write
+        .open_table(LOG)?
+        .retain_in(..=id.index, |_, _| false)?;
+    Ok(write.commit()?)
+}
+
+// Reads do not use a blocking thread: recent entries are in the store's page cache.
 impl RaftLogReader<TypeConfig> for LogStore {
-    // Reads do not use a blocking thread: recent entries are in the store's page cache.
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,
-    ) -> StorageResult<Vec<LogEntry>> {
-        self.read_range(range)
-            .map_err(failed(StorageIOError::read_logs))
+    ) -> io::Result<Vec<raft::Entry>> {
+        Ok(self.read_range(range, usize::MAX)?)
+    }
+
+    /// Reads the entries for one message to a follower.
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> io::Result<Vec<raft::Entry>> {
+        Ok(self.read_range(start..end, APPEND_BYTES)?)
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<raft::Vote>> {
+        Ok(self.store.read::<Vote>(FACTS, VOTE)?.map(Into::into))
     }
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> StorageResult<LogState<TypeConfig>> {
-        Self::state(&self.store).map_err(failed(StorageIOError::read_logs))
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        Ok(LogState {
+            last_purged_log_id: self.store.read::<LogId>(FACTS, PURGED)?.map(Into::into),
+            last_log_id: self.end()?.map(Into::into),
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<MemberId>) -> StorageResult<()> {
-        let vote = *vote;
-        self.store
-            .blocking(move |store| store.write_fact(VOTE, &vote))
-            .await
-            .map_err(failed(StorageIOError::write_vote))
+    async fn save_vote(&mut self, vote: &raft::Vote) -> io::Result<()> {
+        let vote = Vote::from(*vote);
+        let write = move |store: &CatalogueStore| store.write_fact(VOTE, &vote);
+        Ok(self.store.blocking(write).await?)
     }
 
-    async fn read_vote(&mut self) -> StorageResult<Option<Vote<MemberId>>> {
-        self.store
-            .read(FACTS, VOTE)
-            .map_err(failed(StorageIOError::read_vote))
+    async fn save_committed(&mut self, committed: Option<raft::LogId>) -> io::Result<()> {
+        let committed = committed.map(LogId::from);
+        let write = move |store: &CatalogueStore| store.write_fact(COMMITTED, &committed);
+        Ok(self.store.blocking(write).await?)
     }
 
-    async fn save_committed(&mut self, committed: Option<LogId<MemberId>>) -> StorageResult<()> {
-        self.store
-            .blocking(move |store| store.write_fact(COMMITTED, &committed))
-            .await
-            .map_err(failed(StorageIOError::write))
+    async fn read_committed(&mut self) -> io::Result<Option<raft::LogId>> {
+        let committed = self.store.read::<Option<LogId>>(FACTS, COMMITTED)?;
+        Ok(committed.flatten().map(Into::into))
     }
 
-    async fn read_committed(&mut self) -> StorageResult<Option<LogId<MemberId>>> {
-        let committed = self.store.read::<Option<LogId<MemberId>>>(FACTS, COMMITTED);
-        Ok(committed.map_err(failed(StorageIOError::read))?.flatten())
-    }
-
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> StorageResult<()>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
-        I: IntoIterator<Item = LogEntry> + Send,
+        I: IntoIterator<Item = raft::Entry> + Send,
         I::IntoIter: Send,
     {
-        let entries: Vec<_> = entries.into_iter().collect();
-        let write = move |store: &_| Self::write_entries(store, &entries);
-        let written = self.store.blocking(write).await;
-        let flushed = written
-            .as_ref()
-            .map_err(|error| io::Error::other(error.to_string()));
-        callback.log_io_completed(flushed.copied());
-        written.map_err(failed(StorageIOError::write_logs))
+        let entries = Vec::from_iter(entries.into_iter().map(Entry::from));
+        let write = move |store: &_| write_entries(store, &entries);
+        self.store.blocking(write).await?;
+        callback.io_completed(Ok(()));
+        Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId<MemberId>) -> StorageResult<()> {
-        self.store
-            .blocking(move |store| Self::remove_from(store, log_id.index))
-            .await
-            .map_err(failed(StorageIOError::write_logs))
+    async fn truncate_after(&mut self, last: Option<raft::LogId>) -> io::Result<()> {
+        let first = last.map_or(0, |last| last.index + 1);
+        let write = move |store: &_| remove_from(store, first);
+        Ok(self.store.blocking(write).await?)
     }
 
-    async fn purge(&mut self, log_id: LogId<MemberId>) -> StorageResult<()> {
-        let covered = self.until_covered(log_id).await;
-        covered.map_err(StorageIOError::write_logs)?;
-        self.store
-            .blocking(move |store| Self::remove_through(store, log_id))
-            .await
-            .map_err(failed(StorageIOError::write_logs))
+    /// openraft calls this only when a stored snapshot covers `last`.
+    async fn purge(&mut self, last: raft::LogId) -> io::Result<()> {
+        let write = move |store: &_| remove_through(store, last.into());
+        Ok(self.store.blocking(write).await?)
     }
 }

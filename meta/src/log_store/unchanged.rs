@@ -5,6 +5,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io;
+use std::ops::Bound::Unbounded;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -14,7 +15,8 @@ use mneme_host::sync::lock;
 use mneme_net::private;
 use mneme_proto::ids::Revision;
 use mneme_proto::readable::bytes;
-use redb::StorageBackend;
+use redb::backends::FileBackend;
+use redb::{BackendError, StorageBackend};
 
 use super::database::{CatalogueStore, FILE_NAME, StoreOpenError};
 use crate::limits::DISK_FREE_MIN_BYTES;
@@ -38,7 +40,7 @@ impl LockedFile {
             return Ok(None);
         };
         // redb too goes on where the file system has no locks.
-        if let Err(TryLockError::WouldBlock) = file.try_lock() {
+        if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) || is_open_in_redb(&file) {
             return Err(StoreOpenError::InUse { path });
         }
         let dir = dir.to_owned();
@@ -87,6 +89,13 @@ impl LockedFile {
     }
 }
 
+/// Whether a store has `file` open. redb locks ranges of bytes, which do not conflict with a lock
+/// of the whole file. Otherwise this takes such a lock too, which lasts until `file` is closed.
+fn is_open_in_redb(file: &File) -> bool {
+    let lock = |file| FileBackend::new(file).try_lock_shared_range(Unbounded, Unbounded);
+    matches!(file.try_clone().map(lock), Ok(Ok(false)))
+}
+
 /// A file with changes that are kept in memory.
 #[derive(Debug)]
 struct Overlay {
@@ -100,11 +109,11 @@ struct Overlay {
 type Written = (u64, Vec<u8>);
 
 impl StorageBackend for Overlay {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(lock(&self.changes).0)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let in_file = self.file_bytes.saturating_sub(offset).min(out.len() as u64);
         let (stored, beyond) = out.split_at_mut(in_file as usize);
         self.file.read_exact_at(stored, offset)?;
@@ -120,17 +129,38 @@ impl StorageBackend for Overlay {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         lock(&self.changes).0 = len;
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         lock(&self.changes).1.push((offset, data.to_vec()));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::assert_matches;
+
+    use super::*;
+
+    #[test]
+    fn a_locked_file_and_an_open_store_exclude_each_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = CatalogueStore::open(dir.path(), 1).unwrap();
+        let refused = LockedFile::open(dir.path());
+        assert_matches!(refused, Err(StoreOpenError::InUse { .. }));
+        drop(store);
+        let locked = LockedFile::open(dir.path()).unwrap().unwrap();
+        let refused = CatalogueStore::open(dir.path(), 1);
+        assert_matches!(refused, Err(StoreOpenError::InUse { .. }));
+        drop(locked);
+        CatalogueStore::open(dir.path(), 1).unwrap();
     }
 }

@@ -4,13 +4,10 @@
 //! format is refused with an error that names the version. Messages travel in frames of kind
 //! `Member`.
 
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
-use openraft::{LogId, SnapshotMeta, Vote};
 use serde::{Deserialize, Serialize};
 
-use crate::raft::{DiskId, MemberId, MemberNode, TypeConfig};
+use crate::raft::{DiskId, MemberId, MemberNode};
+use crate::records::{Entry, LogId, SnapshotMeta, Vote};
 
 /// A message from one member to another.
 #[derive(Debug, Serialize, Deserialize)]
@@ -31,28 +28,59 @@ pub struct Message {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Content {
     /// Entries of the log, or a heartbeat.
-    Append(AppendEntriesRequest<TypeConfig>),
+    Append(Append),
     /// Asks for a vote.
-    Vote(VoteRequest<MemberId>),
+    Vote {
+        /// The candidate's vote for itself.
+        vote: Vote,
+        /// The end of its log.
+        log_end: Option<LogId>,
+    },
     /// Part of a snapshot.
     Snapshot(Piece),
     /// Checks that the recipient is alive.
     Ping,
     /// Tells the recipient that it was removed from the catalogue.
     Removed,
-    /// A pre-vote: asks whether the recipient would vote for the sender, whose log ends at this id.
-    Election(Option<LogId<MemberId>>),
+    /// Asks whether the recipient would vote for the sender, whose log ends at this id.
+    PreVote(Option<LogId>),
     /// Asks what is wrong with the recipient, which should have applied the log up to this index.
     Health(u64),
+}
+
+/// Entries of the log; none in a heartbeat.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Append {
+    /// The leader's vote.
+    pub vote: Vote,
+    /// The entry that `entries` follow.
+    pub previous: Option<LogId>,
+    /// The entries.
+    pub entries: Vec<Entry>,
+    /// The last entry that is committed.
+    pub committed: Option<LogId>,
+}
+
+/// What a member has done with an [`Append`].
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Appended {
+    /// It has stored all entries.
+    All,
+    /// It has stored the entries up to this one. No release sends this.
+    Through(Option<LogId>),
+    /// Its log lacks the entry `previous`.
+    Conflict,
+    /// It has this vote, which is higher than the sender's.
+    HigherVote(Vote),
 }
 
 /// Part of a snapshot; parts come in order.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Piece {
     /// The leader's vote.
-    pub vote: Vote<MemberId>,
+    pub vote: Vote,
     /// Which snapshot.
-    pub meta: SnapshotMeta<MemberId, MemberNode>,
+    pub meta: SnapshotMeta,
     /// The offset of `bytes` in the snapshot.
     pub offset: u64,
     /// The bytes.
@@ -65,13 +93,20 @@ pub struct Piece {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Reply {
     /// Answers `Append`.
-    Appended(AppendEntriesResponse<MemberId>),
+    Appended(Appended),
     /// Answers `Vote`.
-    Voted(VoteResponse<MemberId>),
+    Voted {
+        /// This member's vote.
+        vote: Vote,
+        /// Whether that is the requested one.
+        granted: bool,
+        /// The end of this member's log.
+        log_end: Option<LogId>,
+    },
     /// Answers `Ping`, `Removed`, and every part of a snapshot but the last.
     Received,
-    /// Answers the last part of a snapshot.
-    Installed(SnapshotResponse<MemberId>),
+    /// Answers the last part of a snapshot, with this member's vote.
+    Installed(Vote),
     /// The message is addressed to another member, or to a disk that this member no longer has.
     NotMe,
     /// The sender was removed from the catalogue.
@@ -80,9 +115,9 @@ pub enum Reply {
     Gap,
     /// This member has stopped on a fault.
     Stopped(String),
-    /// Answers `Election`: this member is the leader.
+    /// Answers `PreVote`: this member is the leader.
     Leads,
-    /// Answers `Election`: whether this member would vote for the sender.
+    /// Answers `PreVote`: whether this member would vote for the sender.
     Votes(bool),
     /// Answers `Health`.
     Health(Option<String>),

@@ -17,20 +17,18 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use mneme_host::limit;
-use openraft::error::{
-    Fatal, NetworkError, PayloadTooLarge, RPCError, RaftError, ReplicationClosed, StreamingError,
-};
-use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{Snapshot, Vote};
-use tokio::time::sleep;
 
-use crate::limits::{MEMBER_RETRY, SNAPSHOT_PIECE_BYTES};
-use crate::network::message::{Content, Piece, Reply};
+use crate::limits::{
+    APPEND_WAIT, ELECTION_ASK, HEARTBEAT_WAIT, MEMBER_RETRY, SNAPSHOT_PIECE_BYTES,
+};
+use crate::network::message::{Append, Appended, Content, Piece, Reply};
 use crate::network::transport::{Transport, TransportError};
-use crate::raft::{MemberId, MemberNode, TypeConfig};
+use crate::raft::{MemberId, MemberNode, Snapshot, TypeConfig, Vote};
 
 /// The future of an encoded reply, or of a one-line reason why there is none.
 pub type Sent = Pin<Box<dyn Future<Output = Result<Vec<u8>, String>> + Send>>;
@@ -65,8 +63,8 @@ impl CertEnds {
     }
 }
 
-type RpcError = RPCError<MemberId, MemberNode, RaftError<MemberId>>;
-type SnapshotError = StreamingError<TypeConfig, Fatal<MemberId>>;
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+type NoReply = Unreachable<TypeConfig>;
 
 /// Makes a [`Peer`] for each other member.
 #[derive(Debug, Clone)]
@@ -93,100 +91,131 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 }
 
 impl Peer {
-    async fn send(&self, content: Content, within: Duration) -> Result<Reply, TransportError> {
-        self.transport
-            .send(self.member, &self.node, content, within)
-            .await
+    async fn send(&self, content: Content, within: Duration) -> Result<Reply, NoReply> {
+        let reply = self
+            .transport
+            .send(self.member, &self.node, content, within);
+        reply.await.map_err(|error| NoReply::new(&error))
     }
 
     /// The error for a reply that does not match the request.
-    fn odd(&self) -> TransportError {
+    fn odd(&self) -> NoReply {
         let member = self.member;
-        TransportError::Odd { member }
+        NoReply::new(&TransportError::Odd { member })
     }
 
-    #[expect(clippy::result_large_err, reason = "openraft asks for this error")]
     async fn send_snapshot(
         &self,
-        vote: Vote<MemberId>,
-        snapshot: Snapshot<TypeConfig>,
+        vote: Vote,
+        Snapshot { meta, snapshot }: Snapshot,
         within: Duration,
-    ) -> Result<SnapshotResponse<MemberId>, SnapshotError> {
-        let bytes = *snapshot.snapshot;
+    ) -> Result<SnapshotResponse<TypeConfig>, NoReply> {
         let mut sent = 0;
         loop {
-            let end = bytes.len().min(sent + limit!(SNAPSHOT_PIECE_BYTES));
+            let end = snapshot.len().min(sent + limit!(SNAPSHOT_PIECE_BYTES));
             let piece = Piece {
-                vote,
-                meta: snapshot.meta.clone(),
+                vote: vote.into(),
+                meta: (&meta).into(),
                 offset: sent as u64,
-                bytes: bytes[sent..end].to_vec(),
-                last: end == bytes.len(),
+                bytes: snapshot[sent..end].to_vec(),
+                last: end == snapshot.len(),
             };
-            let reply = self.send(Content::Snapshot(piece), within).await;
-            match reply {
-                Ok(Reply::Received) if end < bytes.len() => sent = end,
-                Ok(Reply::Installed(response)) => return Ok(response),
-                Ok(_) => return Err(failed(self.odd()).await.into()),
-                Err(error) => return Err(failed(error).await.into()),
+            match self.send(Content::Snapshot(piece), within).await? {
+                Reply::Received if end < snapshot.len() => sent = end,
+                Reply::Installed(vote) => return Ok(SnapshotResponse::new(vote.into())),
+                _ => return Err(self.odd()),
             }
         }
     }
 }
 
-impl RaftNetwork<TypeConfig> for Peer {
+impl RaftNetworkV2<TypeConfig> for Peer {
+    type SnapshotData = Vec<u8>;
+
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<MemberId>, RpcError> {
-        let entries = rpc.entries.len() as u64;
-        // Raft abandons a request when a heartbeat is due, and would resend the same batch for ever
-        // to a member that needs longer for it. Time out earlier, so that the batch is halved.
-        let within = match entries {
-            0 | 1 => option.hard_ttl(),
-            _ => option.soft_ttl(),
+        _: RPCOption,
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let last = rpc.last_log_id();
+        // openraft suggests the heartbeat's interval for both, which a slow disk exceeds.
+        let within = if rpc.entries.is_empty() {
+            HEARTBEAT_WAIT
+        } else {
+            APPEND_WAIT
         };
-        match self.send(Content::Append(rpc), within).await {
-            Ok(Reply::Appended(response)) => Ok(response),
-            Ok(_) => Err(failed(self.odd()).await.into()),
-            // Raft will retry with half as many entries.
-            Err(TransportError::TooLarge { .. } | TransportError::Silent { .. }) if entries > 1 => {
-                Err(PayloadTooLarge::new_entries_hint(entries / 2).into())
+        let append = Append {
+            vote: rpc.vote.into(),
+            previous: rpc.prev_log_id.map(Into::into),
+            entries: rpc.entries.into_iter().map(Into::into).collect(),
+            committed: rpc.leader_commit.map(Into::into),
+        };
+        let Reply::Appended(appended) = self.send(Content::Append(append), within).await? else {
+            return Err(self.odd().into());
+        };
+        match (appended, rpc.prev_log_id) {
+            (Appended::All, _) => Ok(Ok(last)),
+            (Appended::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote.into()))),
+            (Appended::Conflict, Some(log_id)) => {
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
             }
-            Err(error) => Err(failed(error).await.into()),
+            (Appended::Conflict, None) | (Appended::Through(_), _) => Err(self.odd().into()),
         }
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<MemberId>,
+        rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<MemberId>, RpcError> {
-        match self.send(Content::Vote(rpc), option.hard_ttl()).await {
-            Ok(Reply::Voted(response)) => Ok(response),
-            Ok(_) => Err(failed(self.odd()).await.into()),
-            Err(error) => Err(failed(error).await.into()),
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        let request = Content::Vote {
+            vote: rpc.vote.into(),
+            log_end: rpc.last_log_id.map(Into::into),
+        };
+        match self.send(request, option.hard_ttl()).await? {
+            Reply::Voted {
+                vote,
+                granted,
+                log_end,
+            } => Ok(VoteResponse {
+                vote: vote.into(),
+                vote_granted: granted,
+                last_log_id: log_end.map(Into::into),
+            }),
+            _ => Err(self.odd().into()),
         }
+    }
+
+    /// A pre-vote carries no terms. A candidate whose term is too low learns so in the election.
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        let request = Content::PreVote(rpc.last_log_id.map(Into::into));
+        let reply = self.send(request, ELECTION_ASK).await?;
+        Ok(VoteResponse {
+            vote: Vote::new(0, 0),
+            vote_granted: matches!(reply, Reply::Votes(true)),
+            last_log_id: None,
+        })
     }
 
     async fn full_snapshot(
         &mut self,
-        vote: Vote<MemberId>,
-        snapshot: Snapshot<TypeConfig>,
+        vote: Vote,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<MemberId>, SnapshotError> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
-            sent = self.send_snapshot(vote, snapshot, option.hard_ttl()) => sent,
+            sent = self.send_snapshot(vote, snapshot, option.hard_ttl()) => Ok(sent?),
         }
     }
-}
 
-/// Converts an error after a pause, because Raft itself retries without one.
-async fn failed(error: TransportError) -> NetworkError {
-    sleep(MEMBER_RETRY).await;
-    NetworkError::new(&error)
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(MEMBER_RETRY)))
+    }
 }

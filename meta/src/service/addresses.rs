@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use mneme_net::HostPort;
 use mneme_net::background::boxed;
-use openraft::{ChangeMembers, Membership};
+use openraft::ChangeMembers;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::limits::{ADDRESS_INTERVAL, PING_WAIT};
 use crate::network::message::Content;
-use crate::raft::{MemberId, MemberNode};
+use crate::raft::{MemberNode, Membership};
 use crate::service::member::Declined;
 use crate::service::membership::RaftGroup;
 
@@ -51,7 +51,7 @@ impl RaftGroup {
 
     /// Announces this member's address by pinging the others: every message carries its sender's
     /// address. Only the addressee accepts a message, so each seed is sent one ping per member.
-    async fn announce(&self, stored: &Membership<MemberId, MemberNode>, seeds: &[HostPort]) {
+    async fn announce(&self, stored: &Membership, seeds: &[HostPort]) {
         let mut messages = JoinSet::new();
         for (&id, node) in stored.nodes().filter(|(id, _)| **id != self.id) {
             let seeds = seeds.iter().map(ToString::to_string);

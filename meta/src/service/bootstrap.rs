@@ -12,6 +12,7 @@ use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::Code;
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
 use crate::limits::{

@@ -9,6 +9,7 @@ use mneme_proto::control::{CatalogueResponse, ClusterStatus, NodeStatus};
 use mneme_proto::health::{ClusterHealth, NodeProblem, Sickness, StagedVersion, TableNotes};
 use mneme_proto::map::TableState;
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
 
 use crate::limits::{COUNT_CURRENT_FOR, VOTER_ANSWERS_WITHIN};
 use crate::metrics::Gauges;
@@ -63,7 +64,7 @@ impl Member {
 
     pub(super) fn metrics_text(&self, endpoint: EndpointStats) -> String {
         let _turn = self.metrics.begin_scrape();
-        let raft = self.raft.metrics().borrow().clone();
+        let raft = self.raft.metrics().borrow_watched().clone();
         let states = [
             TableState::Creating,
             TableState::Mutable,

@@ -8,7 +8,7 @@ use mneme_net::batcher::Batcher;
 use mneme_net::pacer::Pacer;
 use mneme_proto::control::CatalogueResponse;
 use mneme_proto::refusal::Refusal;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, ServerState};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -21,7 +21,7 @@ use crate::log_store::format;
 use crate::metrics::Metrics;
 use crate::network::transport::Transport;
 use crate::network::{Peers, Wire};
-use crate::raft::{DiskId, MemberId, MemberNode, Raft};
+use crate::raft::{DiskId, MemberId, MemberNode};
 use crate::service::clock::Clock;
 use crate::service::controller::control;
 use crate::service::inbox::PartialSnapshot;
@@ -31,11 +31,11 @@ use crate::service::membership::{RaftGroup, maintain_membership};
 use crate::service::mover::move_copies;
 use crate::service::old_cluster::{is_current, is_old};
 use crate::service::rebuild::RebuildRecords;
-use crate::service::rounds::Rounds;
+use crate::service::rounds::{Rounds, write_with_quorum};
 use crate::service::shared_maps::SharedMaps;
 use crate::service::watches::Watches;
 use crate::state::command::{Command, Outcome};
-use crate::state_machine::{StateMachine, StateView};
+use crate::state_machine::{Raft, StateMachine, StateView};
 
 /// Everything that a member needs to start, except its transport to the other members.
 #[derive(Debug)]
@@ -97,20 +97,6 @@ pub(super) enum Declined {
     NotLeader(Option<MemberId>),
 }
 
-impl From<RaftError<MemberId, ClientWriteError<MemberId, MemberNode>>> for Declined {
-    fn from(error: RaftError<MemberId, ClientWriteError<MemberId, MemberNode>>) -> Self {
-        match error {
-            RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
-                Self::NotLeader(forward.leader_id)
-            }
-            RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
-                Refusal::conflict("the catalogue's members", error.to_string()).into()
-            }
-            error @ RaftError::Fatal(_) => stopped(&error),
-        }
-    }
-}
-
 impl From<Refusal> for Declined {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
@@ -131,12 +117,10 @@ impl Member {
         let machine = StateMachine::open(setup.store.clone()).map_err(|e| e.to_string())?;
         let view = machine.view();
         let peers = Peers(transport.clone());
-        let log = LogStore::open(setup.store.clone(), machine.installs());
-        let log = log.map_err(|e| e.to_string())?;
-        log.resign(setup.id).map_err(|e| e.to_string())?;
-        let raft = Raft::new(setup.id, setup.config, peers, log.clone(), machine);
+        let log = LogStore::open(setup.store.clone()).map_err(|e| e.to_string())?;
+        let raft = Raft::new(setup.id, setup.config, peers, log, machine);
         let raft = raft.await.map_err(|e| e.to_string())?;
-        let elections = Elections::start(raft.clone(), log, transport.clone());
+        let elections = Elections::start(raft.clone(), setup.store.clone(), transport.clone());
         let leader = LeaderState::new(view.clone(), setup.clock);
         let member = Arc::new(Self {
             id: setup.id,
@@ -227,7 +211,8 @@ impl Member {
         let version = format::cluster_version(&command);
         self.view
             .read(|state| state.upkeep().check_version("this change", version))?;
-        match self.raft.client_write(command).await?.data {
+        let write = || self.raft.client_write(command.clone());
+        match write_with_quorum(&self.raft, write).await?.data {
             Outcome::Refused(refusal) => Err(refusal.into()),
             outcome => Ok(outcome),
         }
@@ -277,7 +262,7 @@ impl Member {
         self.check_storage()?;
         let (state, leader) = {
             let metrics = self.raft.metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             (metrics.state, metrics.current_leader)
         };
         if leader.is_none() || self.elections.hears_nobody() {

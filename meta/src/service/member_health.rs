@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use mneme_host::sync::lock;
+use openraft::async_runtime::WatchReceiver;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -116,7 +117,7 @@ impl Member {
     }
 
     fn applied_index(&self) -> u64 {
-        let applied = self.raft.metrics().borrow().last_applied;
+        let applied = self.raft.metrics().borrow_watched().last_applied;
         applied.map_or(0, |id| id.index)
     }
 }

@@ -15,7 +15,8 @@ use mneme_host::sync::lock;
 use mneme_net::background::boxed;
 use mneme_proto::control::{CatalogueResponse, MemberRole, MemberStatus};
 use mneme_proto::refusal::Refusal;
-use openraft::{ChangeMembers, Membership, ServerState};
+use openraft::async_runtime::WatchReceiver;
+use openraft::{ChangeMembers, Instant as _, ServerState};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -26,9 +27,11 @@ use crate::limits::{
 };
 use crate::network::message::Content;
 use crate::network::transport::Transport;
-use crate::raft::{MemberId, MemberNode, Raft};
+use crate::raft::{MemberId, MemberNode, Membership};
 use crate::service::answer::Answer;
 use crate::service::member::Declined;
+use crate::service::rounds::write_with_quorum;
+use crate::state_machine::Raft;
 
 /// Join requests from known member ids on new disks, each with the time when it was last made.
 type Offers = BTreeMap<MemberId, (MemberNode, Instant)>;
@@ -118,20 +121,30 @@ impl RaftGroup {
     }
 
     pub(super) fn address(&self, member: MemberId) -> Option<String> {
-        let membership = self.raft.metrics().borrow().membership_config.clone();
+        let membership = self
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
         let node = membership.membership().get_node(&member)?;
         Some(self.transport.address_of(member, node))
     }
 
     /// The leader as this member knows it: id and address.
     pub(super) fn leader(&self) -> Option<(MemberId, String)> {
-        let leader = self.raft.metrics().borrow().current_leader?;
+        let leader = self.raft.metrics().borrow_watched().current_leader?;
         Some((leader, self.address(leader).unwrap_or_default()))
     }
 
     /// All members: id and address.
     pub(super) fn members(&self) -> Vec<(MemberId, String)> {
-        let membership = self.raft.metrics().borrow().membership_config.clone();
+        let membership = self
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
         let nodes = membership.membership().nodes();
         nodes
             .map(|(id, node)| (*id, self.transport.address_of(*id, node)))
@@ -141,7 +154,7 @@ impl RaftGroup {
     fn wants_change(&self) -> bool {
         let membership = self.membership();
         let voters = membership.voter_ids().count();
-        let standbys = membership.learner_ids().count();
+        let standbys = membership.non_write_voter_ids().count();
         membership.get_joint_config().len() > 1 || new_votes(voters, standbys) > 0
     }
 
@@ -287,9 +300,9 @@ impl RaftGroup {
         Ok(CatalogueResponse::Members(members))
     }
 
-    pub(super) fn membership(&self) -> Membership<MemberId, MemberNode> {
+    pub(super) fn membership(&self) -> Membership {
         let metrics = self.raft.metrics();
-        let stored = metrics.borrow().membership_config.clone();
+        let stored = metrics.borrow_watched().membership_config.clone();
         stored.membership().clone()
     }
 
@@ -307,20 +320,21 @@ impl RaftGroup {
         &self,
         change: ChangeMembers<MemberId, MemberNode>,
     ) -> Result<(), Declined> {
-        let changed = self.raft.change_membership(change, false);
+        let write = || self.raft.change_membership(change.clone(), false);
+        let changed = write_with_quorum(&self.raft, write);
         let Ok(changed) = timeout(CATCH_UP_WAIT, changed).await else {
             let why = "the membership change needs a majority of the old and of the new members";
             return Err(Refusal::unavailable(why).into());
         };
-        changed.map(|_| ()).map_err(Declined::from)
+        changed.map(drop)
     }
 
     /// Adds a member as a learner and waits until it has caught up.
     async fn admit(&self, id: MemberId, node: MemberNode) -> Result<(), Declined> {
         self.transport.learn(id, &node);
-        let added = self.raft.add_learner(id, node, true);
+        let added = write_with_quorum(&self.raft, || self.raft.add_learner(id, node.clone(), true));
         match timeout(CATCH_UP_WAIT, added).await {
-            Ok(added) => added.map(|_| ()).map_err(Declined::from),
+            Ok(added) => added.map(drop),
             Err(_) => Err(refusal(id, "it did not catch up: check its network")),
         }
     }
@@ -352,7 +366,11 @@ impl RaftGroup {
         let membership = self.membership();
         let answering = self.answering(&membership).await;
         let voters = membership.voter_ids().count();
-        let standbys = Vec::from_iter(membership.learner_ids().filter(|id| answering.contains(id)));
+        let standbys = Vec::from_iter(
+            membership
+                .non_write_voter_ids()
+                .filter(|id| answering.contains(id)),
+        );
         let new = new_votes(voters, standbys.len());
         if new == 0 {
             return Ok(());
@@ -362,7 +380,7 @@ impl RaftGroup {
     }
 
     /// The members that answer a ping.
-    async fn answering(&self, membership: &Membership<MemberId, MemberNode>) -> BTreeSet<MemberId> {
+    async fn answering(&self, membership: &Membership) -> BTreeSet<MemberId> {
         let mut asked = JoinSet::new();
         for (&id, node) in membership.nodes() {
             let transport = self.transport.clone();
@@ -380,7 +398,7 @@ impl RaftGroup {
 
     /// The liveness check: fails with the reason if Raft has stopped. Only a restart helps then.
     pub(super) fn liveness(&self) -> Result<(), String> {
-        let running = self.raft.metrics().borrow().running_state.clone();
+        let running = self.raft.metrics().borrow_watched().running_state.clone();
         running.map_err(|error| format!("stopped: {error}"))
     }
 }
@@ -391,6 +409,7 @@ fn follow_lead(raft: &Raft) -> watch::Receiver<bool> {
     let (sender, leads) = watch::channel(false);
     let mut metrics = raft.metrics();
     tokio::spawn(boxed(async move {
+        let doubt = Duration::from_millis(LEAD_DOUBT_MS);
         let mut elected = None;
         loop {
             let now = {
@@ -399,12 +418,13 @@ fn follow_lead(raft: &Raft) -> watch::Receiver<bool> {
                 let is_leader = metrics.state == ServerState::Leader;
                 elected = is_leader.then(|| elected.unwrap_or_else(Instant::now));
                 // A new leader may lose its followers before they have confirmed anything.
-                let since_election_ms = elected.map_or(0, |at| at.elapsed().as_millis() as u64);
-                let unheard_ms = metrics.millis_since_quorum_ack.unwrap_or(since_election_ms);
-                is_leader && (alone || unheard_ms < LEAD_DOUBT_MS)
+                let since_election = elected.map_or(Duration::ZERO, |at| at.elapsed());
+                let acknowledged = metrics.last_quorum_acked;
+                let unheard = acknowledged.map_or(since_election, |at| at.elapsed());
+                is_leader && (alone || unheard < doubt)
             };
             sender.send_if_modified(|leads| std::mem::replace(leads, now) != now);
-            let changed = timeout(Duration::from_millis(LEAD_DOUBT_MS), metrics.changed());
+            let changed = timeout(doubt, metrics.changed());
             if matches!(changed.await, Ok(Err(_))) || sender.is_closed() {
                 return;
             }

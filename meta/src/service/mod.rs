@@ -50,6 +50,7 @@ use mneme_net::background::boxed;
 use mneme_net::http::{HttpServer, Probe};
 use mneme_net::{Endpoint, HostPort, Identity, LinkOptions, NetError};
 use mneme_proto::ids::{ClusterId, Revision};
+use openraft::async_runtime::WatchReceiver;
 use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 
@@ -362,7 +363,7 @@ impl Catalogue {
         let mut removed = self.member.removed.subscribe();
         let id = self.member.id;
         let stopped = async move {
-            let stopped = metrics.wait_for(|m| m.running_state.is_err()).await;
+            let stopped = metrics.wait_until(|m| m.running_state.is_err()).await;
             match stopped {
                 Ok(metrics) => match &metrics.running_state {
                     Err(error) => error.to_string(),

@@ -57,7 +57,7 @@ pub(super) async fn prepare(file: LockedFile, options: &CatalogueOptions) -> Res
         return Ok(());
     };
     let version = state.upkeep().version;
-    let others = membership.nodes().filter(|(id, _)| **id != options.id);
+    let others = membership.nodes.iter().filter(|(id, _)| **id != options.id);
     let mut members = Vec::from_iter(others.filter_map(|(_, other)| other.address.parse().ok()));
     members.extend(options.join.iter().cloned());
     let nodes = state.nodes().map(|node| node.entry.address.parse());

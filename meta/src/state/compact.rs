@@ -135,8 +135,8 @@ mod tests {
         }
         assert_eq!((few.remove(&1), few.remove(&1)), (map.remove(&1), None));
         assert!(few.contains_key(&2) && few[&3] == 'c');
-        let bytes = postcard::to_allocvec(&few).unwrap();
-        assert_eq!(bytes, postcard::to_allocvec(&map).unwrap());
+        let bytes = postcard::to_vec(&few).unwrap();
+        assert_eq!(bytes, postcard::to_vec(&map).unwrap());
         few.retain(|key, _| *key > 2);
         assert_eq!(few.get(&2), None);
         assert_eq!(few.get_mut(&3), Some(&mut 'c'));

@@ -118,7 +118,7 @@ mod tests {
                     RowSchema::single(Dtype::F32, 384),
                 )
             };
-            let bytes = postcard::to_stdvec(&Holder(spec.clone())).unwrap();
+            let bytes = postcard::to_vec(&Holder(spec.clone())).unwrap();
             let back: Holder = postcard::from_bytes(&bytes).unwrap();
             assert_eq!(back, Holder(spec));
         }

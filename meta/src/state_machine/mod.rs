@@ -6,37 +6,34 @@
 
 mod view;
 
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    AnyError, Entry, EntryPayload, LogId, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
-    StorageError, StorageIOError, StoredMembership,
-};
+use std::io;
 
-use redb::ReadableDatabase;
-use tokio::sync::watch;
+use futures::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, RaftSnapshotBuilder};
+use redb::{ReadableDatabase, ReadableTable};
 use tokio::time::sleep;
 
 use crate::limits::DISK_FULL_PAUSE;
-use crate::log_store::database::{
-    CatalogueStore, LOG, META, Meta, SNAPSHOT, STATE, StoreError, get,
-};
-use crate::log_store::format;
-use crate::raft::{MemberId, MemberNode, StorageResult, TypeConfig};
+use crate::log_store::database::{CatalogueStore, LOG, META, SNAPSHOT, STATE, StoreError, get};
+use crate::log_store::{decode_entry, format};
+use crate::raft::{Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::records::{self, Payload};
 use crate::state::State;
 use crate::state::command::Outcome;
 
 pub use view::StateView;
 
-type Membership = StoredMembership<MemberId, MemberNode>;
+/// Raft, running on this state machine.
+pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The state machine that openraft drives: the state, its last applied entry and its snapshots.
 #[derive(Debug)]
 pub struct StateMachine {
     store: CatalogueStore,
     view: StateView,
-    applied: Option<LogId<MemberId>>,
-    membership: Membership,
-    installs: watch::Sender<()>,
+    applied: Option<LogId>,
+    membership: StoredMembership,
 }
 
 impl StateMachine {
@@ -45,15 +42,14 @@ impl StateMachine {
     /// # Errors
     /// [`StoreError`]: the snapshot is unreadable or a newer release's.
     pub fn open(store: CatalogueStore) -> Result<Self, StoreError> {
-        let meta: Option<Meta> = store.read(SNAPSHOT, META)?;
+        let meta: Option<records::SnapshotMeta> = store.read(SNAPSHOT, META)?;
         let state: Option<State> = store.read(SNAPSHOT, STATE)?;
-        let meta = meta.unwrap_or_default();
+        let meta = SnapshotMeta::from(meta.unwrap_or_default());
         Ok(Self {
             store,
             view: StateView::new(state.unwrap_or_default()),
             applied: meta.last_log_id,
             membership: meta.last_membership,
-            installs: watch::Sender::new(()),
         })
     }
 
@@ -62,20 +58,19 @@ impl StateMachine {
     pub(crate) fn replay(
         store: &CatalogueStore,
         goes_on: fn(&State) -> bool,
-    ) -> Result<(State, openraft::Membership<MemberId, MemberNode>), StoreError> {
+    ) -> Result<(State, records::Membership), StoreError> {
         let log = store.database().begin_read()?.open_table(LOG)?;
         let mut state: State = store.read(SNAPSHOT, STATE)?.unwrap_or_default();
-        let meta: Meta = store.read(SNAPSHOT, META)?.unwrap_or_default();
-        let mut members = meta.last_membership.membership().clone();
-        for found in log.range(meta.last_log_id.map_or(0, |last| last.index + 1)..)? {
+        let meta: records::SnapshotMeta = store.read(SNAPSHOT, META)?.unwrap_or_default();
+        let mut members = meta.membership;
+        for found in log.range(meta.end.map_or(0, |last| last.index + 1)..)? {
             if !goes_on(&state) {
                 break;
             }
-            let entry: Entry<TypeConfig> = format::decode("a log entry", found?.1.value())?;
-            match entry.payload {
-                EntryPayload::Blank => {}
-                EntryPayload::Normal(command) => drop(state.apply(command)),
-                EntryPayload::Membership(changed) => members = changed,
+            match decode_entry(found?.1.value())?.payload {
+                Payload::Blank => {}
+                Payload::Command(command) => drop(state.apply(*command)),
+                Payload::Membership(changed) => members = changed,
             }
         }
         Ok((state, members))
@@ -87,12 +82,7 @@ impl StateMachine {
         self.view.clone()
     }
 
-    /// Signals each of the leader's snapshots once it is on disk. Closes when `self` is dropped.
-    pub(crate) fn installs(&self) -> watch::Receiver<()> {
-        self.installs.subscribe()
-    }
-
-    fn apply_entry(&mut self, state: &mut State, entry: Entry<TypeConfig>) -> Outcome {
+    fn apply_entry(&mut self, state: &mut State, entry: Entry) -> Outcome {
         self.applied = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => Outcome::Nothing,
@@ -106,24 +96,30 @@ impl StateMachine {
 }
 
 /// Reads in one transaction, because another task may replace the snapshot meanwhile.
-fn read_snapshot(store: &CatalogueStore) -> Result<Option<Snapshot<TypeConfig>>, StoreError> {
+fn read_snapshot(store: &CatalogueStore) -> Result<Option<Snapshot>, StoreError> {
     let table = store.database().begin_read()?.open_table(SNAPSHOT)?;
-    let Some(meta) = get(&table, META)? else {
+    let Some(meta) = get::<records::SnapshotMeta>(&table, META)? else {
         return Ok(None);
     };
-    let snapshot = table.get(STATE)?.map(|r| Box::new(r.value().to_vec()));
+    let meta = meta.into();
+    let snapshot = table.get(STATE)?.map(|record| record.value().to_vec());
     Ok(snapshot.map(|snapshot| Snapshot { meta, snapshot }))
 }
 
 /// Writes a snapshot's metadata and state in one commit, unless a newer snapshot is stored. The
 /// leader's snapshot may be installed, and the log purged up to it, while an older one is being
 /// built.
-fn write_snapshot(store: &CatalogueStore, meta: &Meta, state: &[u8]) -> Result<(), StoreError> {
-    let record = format::encode("a snapshot's description", meta)?;
+fn write_snapshot(
+    store: &CatalogueStore,
+    meta: &SnapshotMeta,
+    state: &[u8],
+) -> Result<(), StoreError> {
+    let meta = records::SnapshotMeta::from(meta);
+    let record = format::encode("a snapshot's description", &meta)?;
     let write = store.database().begin_write()?;
     {
         let mut table = write.open_table(SNAPSHOT)?;
-        if get::<Meta>(&table, META)?.is_some_and(|kept| kept.last_log_id > meta.last_log_id) {
+        if get::<records::SnapshotMeta>(&table, META)?.is_some_and(|kept| kept.end > meta.end) {
             return Ok(());
         }
         table.insert(META, record.as_slice())?;
@@ -132,20 +128,18 @@ fn write_snapshot(store: &CatalogueStore, meta: &Meta, state: &[u8]) -> Result<(
     Ok(write.commit()?)
 }
 
-fn write_failed(meta: &Meta, error: &StoreError) -> StorageError<MemberId> {
-    StorageIOError::write_snapshot(Some(meta.signature()), AnyError::new(error)).into()
-}
-
 /// A copy of the state at one log index, to be written as a snapshot.
 #[derive(Debug)]
 pub struct SnapshotBuilder {
     store: CatalogueStore,
-    meta: Meta,
+    meta: SnapshotMeta,
     state: State,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> StorageResult<Snapshot<TypeConfig>> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         while self.store.has_room().is_err() {
             sleep(DISK_FULL_PAUSE).await;
         }
@@ -156,70 +150,62 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             write_snapshot(store, &meta, &record)?;
             Ok(record)
         };
-        let written = self.store.blocking(write).await;
-        let record = written.map_err(|error| write_failed(&self.meta, &error))?;
         Ok(Snapshot {
             meta: self.meta.clone(),
-            snapshot: Box::new(record),
+            snapshot: self.store.blocking(write).await?,
         })
     }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(&mut self) -> StorageResult<(Option<LogId<MemberId>>, Membership)> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> StorageResult<Vec<Outcome>>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + Send,
-        I::IntoIter: Send,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
-        let view = self.view.clone();
-        Ok(view.change(|state| {
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        // Outcomes are sent afterwards, so that their recipients see the new revision.
+        let outcomes: Vec<_> = self.view.clone().change(|state| {
             let apply = |entry| self.apply_entry(state, entry);
             entries.into_iter().map(apply).collect()
-        }))
+        });
+        for (responder, outcome) in responders.into_iter().zip(outcomes) {
+            if let Some(responder) = responder {
+                responder.send(outcome);
+            }
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        // All members have the same state at a log id, so that id identifies the snapshot.
-        let snapshot_id = match &self.applied {
-            Some(id) => format!("{}-{}", id.leader_id, id.index),
-            None => "empty".into(),
-        };
         SnapshotBuilder {
             store: self.store.clone(),
             meta: SnapshotMeta {
                 last_log_id: self.applied,
                 last_membership: self.membership.clone(),
-                snapshot_id,
             },
             state: self.view.read(State::clone),
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> StorageResult<Box<Vec<u8>>> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(&mut self, meta: &Meta, snapshot: Box<Vec<u8>>) -> StorageResult<()> {
-        let failed = |error: StoreError| write_failed(meta, &error);
-        let state: State = format::decode("a snapshot", &snapshot).map_err(|e| failed(e.into()))?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> io::Result<()> {
+        let state: State = format::decode("a snapshot", &snapshot).map_err(io::Error::other)?;
         let kept = meta.clone();
         let write = move |store: &_| write_snapshot(store, &kept, &snapshot);
-        self.store.blocking(write).await.map_err(failed)?;
-        self.installs.send_replace(());
+        self.store.blocking(write).await?;
         self.view.change(|current| *current = state);
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> StorageResult<Option<Snapshot<TypeConfig>>> {
-        let found = self.store.blocking(read_snapshot).await;
-        found.map_err(|error| StorageIOError::read_snapshot(None, AnyError::new(&error)).into())
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        Ok(self.store.blocking(read_snapshot).await?)
     }
 }

@@ -8,6 +8,7 @@
 mod assertions;
 mod bundles;
 mod conformance;
+mod elections;
 mod fail_over;
 mod fixture;
 mod golden;

@@ -204,8 +204,8 @@ async fn a_member_with_a_gap_before_its_log_rejoins_by_itself() {
     let old_disk = group[0].member().disk();
     group.remove(0).shutdown().await;
     node.take().await;
-    let mut log = LogStore::new(CatalogueStore::open(&site.data(), 1).unwrap());
-    log.purge(log.end().unwrap().unwrap()).await.unwrap();
+    let mut log = LogStore::open(CatalogueStore::open(&site.data(), 1).unwrap()).unwrap();
+    log.purge(log.end().unwrap().unwrap().into()).await.unwrap();
     drop(log);
 
     let options = |init| CatalogueOptions {

@@ -297,7 +297,7 @@ fn check_whole(state: &State) {
         let held = placed.get(&node.entry.node).copied().unwrap_or(0);
         assert_eq!(node.shards, held, "{}", node.entry.name);
     }
-    let bytes = postcard::to_stdvec(state).unwrap();
+    let bytes = postcard::to_vec(state).unwrap();
     assert_eq!(&postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
 

@@ -129,7 +129,11 @@ async fn the_log_is_cut_behind_snapshots_and_nothing_is_lost() {
     catalogue.shutdown().await;
 
     let store = CatalogueStore::open(&site.data(), 1).unwrap();
-    let log = LogStore::new(store).get_log_state().await.unwrap();
+    let log = LogStore::open(store)
+        .unwrap()
+        .get_log_state()
+        .await
+        .unwrap();
     assert!(log.last_purged_log_id.is_some(), "{log:?}");
 
     let catalogue = site.open(false).await;

@@ -1,13 +1,14 @@
 //! Snapshots on a member's disk, when they race with each other or with a crash.
 
-use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mneme_meta::log_store::database::CatalogueStore;
 use mneme_meta::log_store::format;
 use mneme_meta::network::{Sent, Wire};
-use mneme_meta::raft::{DiskId, TypeConfig, config};
+use mneme_meta::raft::{
+    DiskId, Entry, LeaderId, LogId, Membership, Snapshot, SnapshotMeta, Vote, config,
+};
 use mneme_meta::state::State;
 use mneme_meta::state::command::Command;
 use mneme_meta::state_machine::StateMachine;
@@ -15,20 +16,23 @@ use mneme_meta::{Clock, Member, MemberSetup};
 use mneme_proto::ids::ClusterId;
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftStateMachine;
-use openraft::{
-    CommittedLeaderId, Entry, EntryPayload, LogId, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
-    Vote,
-};
-use redb::StorageBackend;
+use openraft::{EntryPayload, RaftSnapshotBuilder};
 use redb::backends::InMemoryBackend;
+use redb::{BackendError, StorageBackend};
 
 const CLUSTER: ClusterId = ClusterId(7);
 
-fn entry(index: u64, payload: EntryPayload<TypeConfig>) -> Entry<TypeConfig> {
+fn entry(index: u64, payload: EntryPayload<Command, Membership>) -> Entry {
+    let (term, node_id) = (1, 1);
     Entry {
-        log_id: LogId::new(CommittedLeaderId::new(1, 1), index),
+        log_id: LogId::new(LeaderId { term, node_id }, index),
         payload,
     }
+}
+
+async fn apply(machine: &mut StateMachine, entries: &[Entry]) {
+    let entries = Vec::from_iter(entries.iter().map(|entry| Ok((entry.clone(), None))));
+    machine.apply(futures::stream::iter(entries)).await.unwrap();
 }
 
 /// The log is purged up to the snapshot that a leader has sent: a member that kept an older one
@@ -47,12 +51,11 @@ async fn a_snapshot_being_built_never_replaces_a_newer_one() {
         entry(1, EntryPayload::Blank),
         entry(2, EntryPayload::Normal(found)),
     ];
-    leader.apply(log.clone()).await.expect("applied");
+    apply(&mut leader, &log).await;
     let newer = leader.get_snapshot_builder().await.build_snapshot().await;
     let newer = newer.expect("built");
 
-    let [first, _] = log;
-    follower.apply([first]).await.expect("applied");
+    apply(&mut follower, &log[..1]).await;
     let mut builder = follower.get_snapshot_builder().await;
     let installed = follower.install_snapshot(&newer.meta, newer.snapshot).await;
     installed.expect("installed");
@@ -69,7 +72,7 @@ async fn a_snapshot_being_built_never_replaces_a_newer_one() {
 }
 
 /// A snapshot at `index`, whose state has that number as its cluster's id.
-fn snapshot(index: u64) -> Snapshot<TypeConfig> {
+fn snapshot(index: u64) -> Snapshot {
     let mut state = State::default();
     state.apply(Command::Found {
         cluster: ClusterId(index),
@@ -79,7 +82,7 @@ fn snapshot(index: u64) -> Snapshot<TypeConfig> {
             last_log_id: Some(entry(index, EntryPayload::Blank).log_id),
             ..SnapshotMeta::default()
         },
-        snapshot: Box::new(format::encode("a snapshot", &state).unwrap()),
+        snapshot: format::encode("a snapshot", &state).unwrap(),
     }
 }
 
@@ -112,23 +115,23 @@ struct RecordingDisk {
 }
 
 impl StorageBackend for RecordingDisk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.disk.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.disk.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.disk.set_len(len)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.disk.write(offset, data)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut bytes = vec![0; self.len()? as usize];
         self.read(0, &mut bytes)?;
         let copy = InMemoryBackend::new();
@@ -169,7 +172,7 @@ async fn append(member: &Member, last_term: u64) {
         leader_commit: Some(entries[1].log_id),
         entries,
     };
-    member.raft().append_entries(append).await.unwrap();
+    member.raft().append_entries(append).await.unwrap().unwrap();
 }
 
 /// Sends a member the snapshot at index 50, and waits until its log ends there.
@@ -179,6 +182,8 @@ async fn catch_up(member: &Member) {
     installed.await.unwrap();
     let wait = raft.wait(Some(crate::site::PATIENCE));
     wait.log_index(Some(50), "the log's end").await.unwrap();
+    let end = snapshot(50).meta.last_log_id;
+    wait.purged(end, "the purge").await.unwrap();
 }
 
 #[tokio::test]

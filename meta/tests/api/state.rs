@@ -411,7 +411,7 @@ fn watchers_see_what_happened_and_a_future_revision_is_a_reload() {
 fn the_state_round_trips_through_a_snapshot() {
     let (mut cluster, mut nodes, table) = Cluster::with_table(["n1", "n2"]);
     cluster.import(table, &mut nodes);
-    let bytes = postcard::to_stdvec(&cluster.state).unwrap();
+    let bytes = postcard::to_vec(&cluster.state).unwrap();
     let back: State = postcard::from_bytes(&bytes).unwrap();
     assert_eq!(back, cluster.state);
 }

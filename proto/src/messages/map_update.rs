@@ -110,7 +110,7 @@ struct Seen {
 
 impl Seen {
     fn record(&mut self, entry: &impl serde::Serialize, seed: u64, since: Revision) {
-        let bytes = postcard::to_extend(entry, Vec::with_capacity(128));
+        let bytes = postcard::serialize_with_flavor(entry, Vec::<u8>::with_capacity(128));
         let hash = xxh3_64_with_seed(&bytes.expect("a map always encodes"), seed);
         if hash != self.hash {
             *self = Self { hash, since };

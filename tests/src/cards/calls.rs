@@ -208,7 +208,7 @@ pub fn send(mut stream: &UnixStream, message: &[u8]) -> io::Result<()> {
 }
 
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(message).expect("a vector has room")
+    postcard::to_vec(message).expect("a vector has room")
 }
 
 pub fn receive<T: DeserializeOwned>(mut stream: &UnixStream) -> io::Result<T> {

@@ -7,9 +7,11 @@ mod format_5;
 mod format_6;
 mod format_7;
 mod format_8;
+mod raft;
 
 use mneme_meta::log_store::format;
-use mneme_meta::raft::{DiskId, MemberNode, TypeConfig};
+use mneme_meta::raft::{DiskId, MemberNode};
+use mneme_meta::records::{Entry, LogId, Membership, Payload};
 use mneme_meta::state::State;
 use mneme_meta::state::command::{Candidate, Command};
 use mneme_meta::state::rebuild::Rebuilt;
@@ -24,7 +26,6 @@ use mneme_proto::revocation::Revocation;
 use mneme_proto::schema::{
     Durability, Initializer, KeyType, Optimizer, TableKind, TableSpec, TierChoice,
 };
-use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership};
 
 use crate::fixture;
 use crate::fixture::{Cluster, registration};
@@ -212,19 +213,23 @@ fn commands() -> Vec<Command> {
 }
 
 /// All commands, and what Raft itself puts into its log.
-fn entries() -> Vec<Entry<TypeConfig>> {
+fn entries() -> Vec<Entry> {
     let node = MemberNode {
         address: "h:7400".into(),
         disk: DiskId(16),
     };
-    let membership = Membership::new(
-        vec![[1].into()],
-        std::collections::BTreeMap::from([(1, node)]),
-    );
-    let raft = [EntryPayload::Blank, EntryPayload::Membership(membership)];
-    let commands = commands().into_iter().map(EntryPayload::Normal);
+    let membership = Membership {
+        voters: vec![[1].into()],
+        nodes: [(1, node)].into(),
+    };
+    let raft = [Payload::Blank, Payload::Membership(membership)];
+    let commands = commands().into_iter().map(Box::new).map(Payload::Command);
     let entry = |(index, payload)| Entry {
-        log_id: LogId::new(CommittedLeaderId::new(17, 1), index),
+        id: LogId {
+            term: 17,
+            leader: 1,
+            index,
+        },
         payload,
     };
     (18..).zip(commands.chain(raft)).map(entry).collect()
@@ -293,7 +298,7 @@ fn log_entries_of_all_versions_open() {
     for golden in LOGS.map(records) {
         assert_eq!(golden.len(), entries.len());
         for (record, entry) in golden.into_iter().zip(&entries) {
-            let found: Entry<TypeConfig> = format::decode("an entry", record).unwrap();
+            let found: Entry = format::decode("an entry", record).unwrap();
             assert_eq!(&found, entry);
         }
     }
