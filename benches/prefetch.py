@@ -85,13 +85,13 @@ def distant_client(options: Options, stack: ExitStack) -> Any:
     return stack.enter_context(mneme.connect(servers.config, path="tcp", deadline=60))
 
 
-def trainer(client: Any, way: str, overlap: bool) -> tuple[Any, Any, Callable[[Any], Any], Any]:
-    """A model, its optimizer, its forward pass and its function of ids. Trainers share tables."""
+def trainer(client: Any, way: str) -> tuple[Any, Any, Callable[[Any], Any], Any]:
+    """A model, its optimizer, its forward pass and its function of ids."""
     options = {"init": "normal:0:0.1", "durability": "memory"}
     if way == "attach":
         bags = (nn.EmbeddingBag(ROWS, DIM, mode="sum", device="meta") for _ in range(TABLES))
         model = nn.ModuleList(bags)
-        mneme.torch.attach(model, client, way, overlap=overlap, save_rows=False, **options)
+        mneme.torch.attach(model, client, way, save_rows=False, **options)
         return (
             model,
             torch.optim.Adagrad(model.parameters(), LR),
@@ -99,42 +99,40 @@ def trainer(client: Any, way: str, overlap: bool) -> tuple[Any, Any, Callable[[A
             lambda ids: dict(zip(model, ids)),
         )
     names = [f"{way}-{at}" for at in range(TABLES)]
-    options |= {"rows": ROWS, "dim": DIM, "exist_ok": True}
+    options |= {"rows": ROWS, "dim": DIM}
     tables = {name: client.create_table(name, "dense", **options) for name in names}
     model = mneme.torch.EmbeddingBagCollection(tables, joined=True)
     return (
         model,
-        mneme.torch.Optimizer(model, LR, overlap=overlap),
+        mneme.torch.Optimizer(model, LR),
         lambda ids: model(dict(zip(names, ids))),
         lambda ids: {model: dict(zip(names, ids))},
     )
 
 
 def steps(options: Options, stack: ExitStack) -> None:
-    def step_ms(variant: tuple[str, bool, bool]) -> float:
-        model, optimizer, look_up, ids_of = trainers[variant[:2]]
+    def step_ms(variant: tuple[str, bool]) -> float:
+        model, optimizer, look_up, ids_of = trainers[variant[0]]
         ranks = torch.rand(WARM_STEPS + options.steps + 1, TABLES, options.batch, 1)
         batches, begun = (ROWS ** ranks.double()).long() * 7919 % ROWS, []
-        for ids in mneme.torch.prefetch(model, batches, ids_of) if variant[2] else batches:
+        for ids in mneme.torch.prefetch(model, batches, ids_of) if variant[1] else batches:
             begun.append(time.perf_counter())
             pooled = look_up(ids)
             time.sleep(options.dense_ms / 1000)
             pooled.backward(gradient)
             optimizer.step()
             optimizer.zero_grad()
-        mneme.torch.flush(model)
         return statistics.mean(b - a for a, b in itertools.pairwise(begun[WARM_STEPS:])) * 1000
 
     torch.set_num_threads(1)
     client, gradient = distant_client(options, stack), torch.randn(options.batch, TABLES * DIM)
-    kinds = list(itertools.product(("collection", "attach"), (False, True)))
-    trainers = {kind: trainer(client, *kind) for kind in kinds}
-    variants = [(*kind, is_prefetched) for kind in kinds for is_prefetched in (False, True)]
+    trainers = {way: trainer(client, way) for way in ("collection", "attach")}
+    variants = list(itertools.product(trainers, (False, True)))
     took = harness.alternate(options.rounds, variants, step_ms, warm=1)
-    harness.table("tables", "overlap", "prefetch", "ms per step", "ratio to the dense part")
-    for (way, *flags), own in took.items():
+    harness.table("tables", "prefetch", "ms per step", "ratio to the dense part")
+    for (way, is_prefetched), own in took.items():
         ratios = [ms / options.dense_ms for ms in own]
-        row(way, *("yes" if flag else "no" for flag in flags), spread(own, 1), spread(ratios, 2))
+        row(way, "yes" if is_prefetched else "no", spread(own, 1), spread(ratios, 2))
 
 
 if __name__ == "__main__":

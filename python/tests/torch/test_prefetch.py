@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 import torch
 from mneme.torch import fence, prefetch, prefetches
-from test_training import Server, overlapping
+from test_training import Server
 from torch import distributed, nn
 
 ROWS = 1000
@@ -160,26 +160,6 @@ def test_a_prefetch_that_does_nothing_says_so_once(remote, create, caplog, optio
     if options:
         with pytest.warns(UserWarning, match="prefetch does nothing"):
             module.prefetch([[1]])
-
-
-@pytest.mark.parametrize("is_attached", [False, True])
-def test_a_lookup_waits_only_for_the_pushed_rows_that_it_needs(remote, monkeypatch, is_attached):
-    def begin(pushes, deadline):
-        calls, keys = begin_pushes(pushes, deadline), pushes[0][1].tolist()
-        end = calls[0].result
-        calls[0].result = lambda *_: events.append(keys) or end()
-        return calls
-
-    module, optimizer, _ = overlapping(remote, f"split-{is_attached}", is_attached)
-    events, begin_pushes = [], remote._begin_pushes
-    monkeypatch.setattr(remote, "_begin_pushes", begin)
-    for ids in prefetch(module, torch.tensor([[0, 1], [1, 2], [0, 2]]), lambda own: {"": own}):
-        events.append((rows := module(ids)).flatten().tolist() + ["read"])
-        optimizer.zero_grad()
-        rows.sum().backward()
-        optimizer.step()
-    assert events == [[0, 0, "read"], [1], [-1, 0, "read"], [0], [2], [-1, -1, "read"], [1]]
-    assert module(torch.arange(3)).flatten().tolist() == [-2, -2, -2]
 
 
 def test_the_first_lookup_pulls_only_the_rows_that_were_pushed(remote, create):

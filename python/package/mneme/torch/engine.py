@@ -86,11 +86,11 @@ def look_up(
     weights, learned = _weights(features) if has_weights and indexed is None else ([], {})
     is_joined = is_joined and not (learned or indexed)
 
+    for use in uses if unfinished else ():
+        use.source.wait_for_step()
     outputs = rows = None
     if prefetched or prefetches.current:
         rows = prefetches.take([*prefetched, *prefetches.current], uses, features, at_nodes)
-    for use in uses if unfinished and rows is None else ():
-        use.source.wait_for_step()
     request = None if is_in_place or rows is not None else requests.current()
     if request is not None and not private.is_transformed():
         needs_rows = bool(is_trained or inserts or weights)

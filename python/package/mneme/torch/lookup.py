@@ -145,8 +145,6 @@ class Source:
     size = 0
     #: Each element of the row that a key without one reads as, if that is known exactly.
     default: float | None = None
-    #: Whether the order of a push's keys may decide which of them get rows.
-    has_limits = False
 
     def __init__(self, table: Table, padding_idx: int | str | None) -> None:
         described = checked_table(table)._shape()
@@ -159,7 +157,6 @@ class Source:
         #: The number of rows of a dense table.
         self.rows: int | None = described["rows"] if described["kind"] == "dense" else None
         self.is_sealed: bool = described["state"] == "sealed"
-        self.has_limits = any(map(described.get, ("admit_after", "max_rows", "max_bytes")))
         #: The table's optimizer, and its options, which are empty if there is none.
         self.rule: str = described["optimizer"]["name"]
         self.options: dict[str, Any] = described["optimizer"]["options"]

@@ -279,7 +279,6 @@ def set_retention(source: Source, options: Mapping[str, Any]) -> Source:
         raise TypeError(f"unexpected keyword argument '{unknown[0]}'")
     if options:
         source.table.set(**options)
-        source.has_limits = True
     return source
 
 

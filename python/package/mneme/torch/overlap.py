@@ -10,7 +10,6 @@ from collections.abc import Iterable, Sequence
 
 from mneme import shutdown
 from mneme.errors import MnemeError
-from mneme.torch import prefetches
 from mneme.torch.pushes import Push, Pusher, unfinished
 from mneme.torch.ranks import Ranks, push_together
 
@@ -36,10 +35,7 @@ class OverlappingPusher(Pusher):
     def __init__(self, is_synchronous: bool = True) -> None:
         super().__init__(is_synchronous)
         self._background, self._lock = Pusher(False), threading.Lock()
-        #: A step sends the rows of the next batch's prefetch first, and that waits only for them.
-        self._first = Pusher(False)
-        self._next_batch: prefetches.Prefetch | None = None
-        self._first.fence = self._background.fence = self.fence
+        self._background.fence = self.fence
         #: The identities of the tables of the step that is under way.
         self._tables: list[object] | None = None
         #: Ranks tell each other of its end in a thread, so that each may be the first to read.
@@ -58,26 +54,17 @@ class OverlappingPusher(Pusher):
             self._background.tells_ranks = self._ranks is not None
             self._tables, self._is_asked = list(tables), False
             unfinished.update(dict.fromkeys(self._tables, self))
-            # The other ranks would have to tell the keys of their next batches.
-            self._next_batch = prefetches.upcoming() if ranks is None else None
-            first, rest = self._next_batch.split(pushes) if self._next_batch else ([], pushes)
-            for pusher, part in (self._first, first), (self._background, rest):
-                with contextlib.suppress(MnemeError):  # It stays queued, and so `flush` raises.
-                    if part:
-                        pusher.push(part)
+            with contextlib.suppress(MnemeError):  # It stays queued, and so `flush` raises.
+                self._background.push(pushes)
             if self._ranks is not None:
                 self._ending = self._thread.submit(push_together, self._ranks, self._background, [])
 
-    def flush(self, reader: object = None) -> None:
+    def flush(self) -> None:
         with self._lock:
-            if reader is not None and reader is self._next_batch:
-                self._first.flush()
-                return
             self._is_asked = True
             if ending := self._ended():
                 ending.result()
             elif self._tables is not None:
-                self._first.finish()
                 push_together(self._ranks, self._background, [])
             self._forget()
 
@@ -88,13 +75,11 @@ class OverlappingPusher(Pusher):
                 self._is_asked = True
                 if self._ending is not None:
                     self._ending.exception()
-                self._first.finish()
                 self._background.finish()
 
     def abandon(self) -> None:
         with self._lock:
             self._ended()
-            self._first.abandon()
             self._background.abandon()
             self._forget()
 
@@ -102,7 +87,6 @@ class OverlappingPusher(Pusher):
         with self._lock:
             if self._ending is not None:
                 self._ending.exception()
-            self._first.wait()
             self._background.wait()
 
     def _ended(self) -> concurrent.futures.Future[None] | None:
@@ -114,4 +98,4 @@ class OverlappingPusher(Pusher):
     def _forget(self) -> None:
         for table in self._tables or ():
             unfinished.pop(table, None)
-        self._tables = self._next_batch = None
+        self._tables = None

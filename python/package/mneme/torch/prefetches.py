@@ -21,7 +21,7 @@ from mneme.errors import MnemeError, UnavailableError
 from mneme.torch import fence
 from mneme.torch.gradients import Keys
 from mneme.torch.lookup import Feature, Use, each_id, on_host
-from mneme.torch.pushes import Push, unfinished
+from mneme.torch.pushes import unfinished
 from mneme.torch.tensors import HOST, staging
 
 #: The key in the ranks' store that counts their changes outside of steps.
@@ -135,7 +135,7 @@ class Prefetch:
         #: The lookups that the nodes pool. They have no rows here, but a request joins their pulls.
         self.pooled: list[tuple[list[Use], list[Feature]]] = []
         self._calls: list[tuple[Any, list[Rows]]] = []
-        self._is_watching = self._has_submitted_following = False
+        self._is_watching = False
         self._lock = threading.Lock()
 
     def add(
@@ -166,28 +166,9 @@ class Prefetch:
                 if len(rows.changed) > CHANGES_MAX:
                     rows.count, rows.changed = None, []
 
-    def split(self, pushes: Iterable[Push]) -> tuple[list[Push], list[Push]]:
-        """The part of a step that its lookups must wait for, and the rest."""
-        by_table = {
-            (own.use.table._client, own.use.source.name): own for own in self.tables.values()
-        }
-        first: list[Push] = []
-        rest: list[Push] = []
-        for push in pushes:
-            rows = by_table.get((push.table._client, push.table.name))
-            if rows is None or rows.use.source.has_limits or type(push.values) is not np.ndarray:
-                first.append(push)
-                continue
-            are_there = rows.positions(push.keys)[1]
-            for part, at in (first, are_there.nonzero()[0]), (rest, (~are_there).nonzero()[0]):
-                if len(at):
-                    part.append(Push(push.table, push.keys[at], push.values.take(at, 0), *push[3:]))
-        return first, rest
-
-    def submit(self, after: Prefetch | None = None) -> None:
-        """Begins to pull all rows in the background. That creates none. What the prefetch `after`
-        has not waited for of a step is pulled again later."""
-        _wait_for_steps([rows.use for rows in self.tables.values()], after)
+    def submit(self) -> None:
+        """Begins to pull all rows in the background. That creates none."""
+        self._wait_for_steps()
         by_client: dict[Any, list[Rows]] = {}
         for rows in self.tables.values():
             rows.count, rows.is_early = writes.counts[rows.name], True
@@ -228,7 +209,6 @@ class Prefetch:
 
     def take(self, uses: list[Use], found: list[tuple[Rows, Any]]) -> list[Keys] | None:
         """The rows that `find` has found, or `None` if the lookup must pull them itself."""
-        _wait_for_steps(uses, self)
         is_ready, wanted = True, {}
         for use, (rows, at) in zip(uses, found):
             is_ready &= rows.is_current()
@@ -258,7 +238,7 @@ class Prefetch:
         fail the caller. It raises only if a `needed` table is unavailable, which took its time.
         """
         with green.holding(self._lock):
-            _wait_for_steps([rows.use for rows in self.tables.values()], self)
+            self._wait_for_steps()
             self._join()
             if self._is_watching:
                 _hear_ranks()
@@ -272,10 +252,14 @@ class Prefetch:
                     raise
                 self._fail(error, needed)
                 return None
-            is_first, self._has_submitted_following = not self._has_submitted_following, True
-        if is_first and self.following is not None:
-            self.following.submit(self)
+            following, self.following = self.following, None
+        if following is not None:
+            following.submit()
         return outputs
+
+    def _wait_for_steps(self) -> None:
+        for rows in list(self.tables.values()) if unfinished else ():
+            rows.use.source.wait_for_step()
 
     def _join(self) -> None:
         calls = self._calls  # `close` may replace the list
@@ -329,17 +313,6 @@ class Prefetch:
         for use in needed:
             if isinstance(own := errors.get(use.source.short_name), UnavailableError):
                 raise own
-
-
-def _wait_for_steps(uses: list[Use], reader: Prefetch | None) -> None:
-    for pusher in {unfinished.get(own.source.identity) for own in uses} if unfinished else ():
-        if pusher is not None:
-            pusher.flush(reader)
-
-
-def upcoming() -> Prefetch | None:
-    """The prefetch of the innermost loop's next batch."""
-    return current[-1].following if current else None
 
 
 def take(

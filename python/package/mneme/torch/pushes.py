@@ -74,8 +74,8 @@ class Pusher:
         self._queued.extend(calls.values())
         self._send(last_in_background=not self.is_synchronous and bool(calls))
 
-    def flush(self, reader: object = None) -> None:
-        """Returns when all steps are applied, or all that the prefetch `reader` can see of them."""
+    def flush(self) -> None:
+        """Returns when all steps are applied."""
         self.fence.check()
         self.finish()
 
