@@ -16,7 +16,7 @@ import mneme
 import mneme.torch
 import pytest
 from mneme import _mneme, gpu
-from mneme.torch import check_graphs, publish_bundle, serve, tensors
+from mneme.torch import check_graphs, guesses, publish_bundle, serve, tensors
 from programs import until
 from torch import nn
 
@@ -167,6 +167,11 @@ def test_towers_on_two_streams_each_wait_for_their_rows(served, ranker):
     for seed in range(3):
         ids = inputs(seed)[0]
         assert_same(model.call(towers, ids), towers(ranker, ids))
+    with mock.patch.object(gpu, "Lookup", wraps=gpu.Lookup) as made:
+        for _ in range(2):
+            with pytest.raises(mneme.OutOfRangeError):
+                model.call(towers, ids + ROWS)
+    assert not made.called, "a failed request gives both lookup objects back"
     assert_same(captured(lambda: model.call(towers, ids))(), towers(ranker, ids))
 
 
@@ -310,3 +315,36 @@ def test_large_gradients_reach_the_host_on_a_stream_of_their_own(cluster, name):
     optimizer.step()
     assert streams[0] != streams[1] == torch.cuda.current_stream().cuda_stream
     assert module(torch.tensor([1, 2047])).cpu()[:, 0].tolist() == [-4, -2]
+
+
+def test_that_stream_reads_no_gradient_that_autograd_adds_to_meanwhile(cluster, name):
+    def to_host(tensor, **options):
+        copied.append(tensor.data_ptr())
+        return copy_to_host(tensor, **options)
+
+    module, copy_to_host = nn.Embedding(2048, 64, device="meta"), tensors.to_host
+    mneme.torch.attach(module, cluster, name, init="zeros", durability="memory")
+    hidden, copied, summed = torch.ones(2048, 64).cuda().requires_grad_() * 1, [], []
+    hidden.register_hook(lambda gradient: summed.append(gradient.data_ptr()))
+    other = hidden * 3  # its gradient is added in place, after the lookup's copy has begun
+    residual = module.cuda()(torch.arange(2048)) + hidden
+    with mock.patch.object(tensors, "to_host", to_host):
+        ((residual * 2).sum() + other.sum()).backward()
+    assert len(copied) == len(summed) == 1 and copied != summed
+
+
+def test_the_search_for_ids_is_bounded_in_arguments_that_refer_to_themselves(served, ranker):
+    context, ids = {}, inputs(0)[0]
+    context.update(dict.fromkeys(range(4), context))
+    with mock.patch.object(guesses, "_fields", wraps=guesses._fields) as opened:
+        found = served.current().model.call(lambda own, given: own.users(given[1]), (context, ids))
+    assert_same(found, ranker.users(ids))
+    assert 0 < opened.call_count <= guesses.VALUES_MAX
+
+
+@pytest.mark.filterwarnings("ignore:.*prototype stage")
+def test_the_search_for_ids_leaves_nested_and_sparse_tensors_out():
+    ids = torch.ones(2, 2, dtype=torch.int64)
+    given = torch.nested.as_nested_tensor(ids.clone()), ids.to_sparse(), ids
+    with mock.patch.object(torch.Tensor, "is_cuda", True):  # the stand-in has no such tensors
+        assert guesses.place_of(ids, guesses.tensors_on_gpu(given)) == (0, ())

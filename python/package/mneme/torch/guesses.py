@@ -179,16 +179,20 @@ def _around(ids: Any) -> torch.Tensor | None:
 Place = tuple[int, tuple[slice, ...]]
 
 
-def tensors_on_gpu(value: Any, depth: int = 0) -> list[torch.Tensor]:
+def tensors_on_gpu(arguments: Any) -> list[torch.Tensor]:
     """The tensors of ids on a GPU within some arguments. Their values are not read."""
-    if isinstance(value, torch.Tensor):
-        return [value] if value.is_cuda and is_readable(value) else []
-    if hasattr(type(value), "length_per_key") and tensors_on_gpu(value.values()):
-        value = [own.values() for own in value.to_dict().values()]
-    elif not isinstance(value, (list, tuple)):
-        value = (_fields(value) or {}).values()
-    parts = itertools.islice(value, VALUES_MAX if depth < DEPTH_MAX else 0)
-    return [own for part in parts for own in tensors_on_gpu(part, depth + 1)]
+    values, found = [arguments], []
+    for value in values:  # the list grows, so the outer values come first
+        if isinstance(value, torch.Tensor):
+            has_strides = value.layout is torch.strided and not value.is_nested
+            found += [value] * (value.is_cuda and is_readable(value) and has_strides)
+            continue
+        if hasattr(type(value), "length_per_key") and tensors_on_gpu(value.values()):
+            value = [own.values() for own in value.to_dict().values()]
+        elif not isinstance(value, (list, tuple)):
+            value = (_fields(value) or {}).values()
+        values += itertools.islice(value, VALUES_MAX - len(values))
+    return found
 
 
 def place_of(ids: torch.Tensor, tensors: list[torch.Tensor]) -> Place | None:

@@ -391,8 +391,10 @@ def _end(request: Request) -> None:
     request.is_open = False
     while request.unused:  # not earlier, since many requests may wait for their rows at one time
         request.unused.pop().unused += 1
-    for call in request.at_end:
-        call()
+    if request.at_end:
+        with contextlib.ExitStack() as calls:  # an error of one must not skip the others
+            for call in request.at_end:
+                calls.callback(call)
 
 
 private.never_compile(_begin, _end)

@@ -102,11 +102,13 @@ def all_to_device(staged: list[torch.Tensor], device: torch.device, dtype: torch
 def all_to_host(tensors: list[Any], device: torch.device) -> tuple[list[Any], torch.cuda.Stream]:
     """Begins `to_host` of each that is not `None`. Returns the buffers, and the stream to wait for.
     Large copies have a stream of their own, so that they overlap later work of the current one."""
-    stream, given = torch.cuda.current_stream(device), [own for own in tensors if own is not None]
-    if sum(own.nbytes for own in given) >= COPY_STREAM_BYTES_MIN:
+    stream = torch.cuda.current_stream(device)
+    if sum(own.nbytes for own in tensors if own is not None) >= COPY_STREAM_BYTES_MIN:
+        # That work may write to a gradient: autograd adds in place to one that nothing else holds.
+        tensors = [None if own is None else own.clone() for own in tensors]
         _copy_stream(device, "to the host").wait_stream(stream)
         stream = _copy_stream(device, "to the host")
-        for own in given:
+        for own in (own for own in tensors if own is not None):
             own.record_stream(stream)
     with torch.cuda.stream(stream):
         return [None if own is None else to_host(own, waits=False) for own in tensors], stream
