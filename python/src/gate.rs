@@ -147,7 +147,7 @@ fn count(keys: &Any<'_>) -> PyResult<Option<usize>> {
         Ok(Some(PyUntypedArrayMethods::len(array)))
     } else if keys.is_exact_instance_of::<PyList>() || keys.is_exact_instance_of::<PyTuple>() {
         let is_nested = keys.get_item(0).is_ok_and(|first| u64::is_nested(&first));
-        Ok(Some(keys.len()?).filter(|_| !is_nested))
+        Ok((!is_nested).then_some(keys.len()?))
     } else if is_plain_torch(keys) {
         callbacks::run(py, || keys.call_method0(intern!(py, "numel"))?.extract())
     } else {
