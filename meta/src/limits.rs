@@ -141,8 +141,9 @@ pub const ADDRESS_INTERVAL: Duration = Duration::from_millis(50);
 /// leader sends the same entries again.
 pub const ENTRIES_AT_ONCE: u64 = 32;
 
-/// The most bytes of entries in one Raft message, unless it has only one entry.
-pub const APPEND_BYTES: usize = 1 << 20;
+/// The most bytes of entries in one Raft message, unless it has only one entry. A slow link must
+/// carry them within `APPEND_WAIT`, because a batch that was late is not made smaller.
+pub const APPEND_BYTES: usize = 256 << 10;
 
 /// How long a restarted member waits for the members named by `--join` to report their cluster id.
 pub const SEEDS_WAIT: Duration = Duration::from_secs(1);

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use mneme_meta::limits::{ENTRIES_KEPT, SNAPSHOT_EVERY_ENTRIES};
 use mneme_proto::grant::Level;
 use mneme_tests::fleet::{Group, Start, Topology};
 use mneme_tests::limits::{env_number, pace, short_or_soak};
@@ -216,8 +217,8 @@ fn a_cluster_in_one_process_outlives_members_that_were_taken_out() {
     }
 }
 
-/// So many entries make a debug build take a snapshot, and purge the log beyond the first of them.
-const ENTRIES_TO_PURGE: usize = 520;
+/// So many entries make a member take a snapshot, and purge the log beyond the first of them.
+const ENTRIES_TO_PURGE: usize = (SNAPSHOT_EVERY_ENTRIES + ENTRIES_KEPT) as usize + 20;
 
 /// Lets `follower` miss a part of the log that is then purged. `leader` must be elected with its
 /// vote, and commits nothing until it has installed a snapshot. The entries are grants on `table`.

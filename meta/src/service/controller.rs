@@ -200,7 +200,7 @@ impl Member {
     async fn declare_dead(self: Arc<Self>, node: NodeId, incarnation: Incarnation, term: u64) {
         match self.commit(Command::NodeDied { node, incarnation }).await {
             Ok(_) => tracing::warn!(%node, %incarnation, "a node is dead: its lease is over"),
-            // The node has registered again, or another member has become leader.
+            // The node has registered again, another member leads, or no quorum answers.
             Err(declined) => tracing::debug!(%node, ?declined, "a node could not be declared dead"),
         }
         self.leader.leases().0.acquit(term, node);

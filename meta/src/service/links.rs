@@ -125,10 +125,25 @@ async fn serve_link(member: Arc<Member>, link: Link, _permit: FairPermit) {
 
 async fn serve_request(member: Arc<Member>, mut request: Request) {
     // The link has already refused a malformed frame.
-    let Ok((header, kind, body)) = request.read().await else {
-        return;
-    };
-    let body = body.into_contiguous();
+    if let Ok((header, kind, body)) = request.read().await {
+        // This future is large, so a request gets it only once its body has come.
+        let number = header.request.get();
+        boxed(answer(
+            member,
+            request,
+            (number, kind),
+            body.into_contiguous(),
+        ))
+        .await;
+    }
+}
+
+async fn answer(
+    member: Arc<Member>,
+    request: Request,
+    (number, kind): (u64, FrameKind),
+    body: Bytes,
+) {
     let asked = match kind {
         // A Raft message is processed to the end even if its sender has stopped waiting.
         FrameKind::Member if request.peer().role == Role::Catalogue => {
@@ -145,7 +160,6 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
         Ok(asked) => asked,
         Err(why) => return send(request, kind, Err(Refusal::malformed(why))).await,
     };
-    let number = header.request.get();
     let given_up = request.given_up();
     let peer = Caller::from(&*request.link().certificate());
     // A command in flight may still be committed after its caller has gone. A retry is then
