@@ -121,13 +121,8 @@ impl RaftGroup {
     }
 
     pub(super) fn address(&self, member: MemberId) -> Option<String> {
-        let membership = self
-            .raft
-            .metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
-        let node = membership.membership().get_node(&member)?;
+        let membership = self.membership();
+        let node = membership.get_node(&member)?;
         Some(self.transport.address_of(member, node))
     }
 
@@ -139,13 +134,8 @@ impl RaftGroup {
 
     /// All members: id and address.
     pub(super) fn members(&self) -> Vec<(MemberId, String)> {
-        let membership = self
-            .raft
-            .metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
-        let nodes = membership.membership().nodes();
+        let membership = self.membership();
+        let nodes = membership.nodes();
         nodes
             .map(|(id, node)| (*id, self.transport.address_of(*id, node)))
             .collect()
