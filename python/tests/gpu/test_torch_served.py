@@ -103,27 +103,35 @@ def test_ids_and_rows_stay_on_the_gpu(request, ranker, path, dtype):
                 assert_same(*(own(*given, weights.to(dtype)) for own in (served, plain)))
 
 
-def test_a_warm_request_makes_one_pull_and_waits_once(served, ranker):
+@pytest.fixture
+def count_pulls():
+    """Gives the pulls of all lookup objects that requests have used so far."""
+    checked = set()
+    with mock.patch.object(gpu.Lookup, "check", lambda own: checked.add(own)):
+        yield lambda: sum(own.stats()["pulls"] for own in checked)
+
+
+def test_a_warm_request_makes_one_pull_and_waits_once(served, ranker, count_pulls):
     made = []
-    with mock.patch.object(gpu.Lookup, "check", lambda own: made.append(own.stats()["pulls"])):
-        for seed in range(3):
-            given = inputs(seed)
-            with stand_in.counting() if stand_in else contextlib.nullcontext() as counts:
-                found = served(*given)
-            assert_same(found, ranker(*given))
+    for seed in range(3):
+        given = inputs(seed)
+        with stand_in.counting() if stand_in else contextlib.nullcontext() as counts:
+            found = served(*given)
+        assert_same(found, ranker(*given))
+        made.append(count_pulls())
     assert made[2] - made[1] == made[1] - made[0] == 1
     assert not stand_in or (counts.waits, counts.bytes_to_host, counts.bytes_to_device) == (1, 0, 0)
 
 
-def test_a_function_gives_the_ids_that_the_model_computes(remote, ranker):
+def test_a_function_gives_the_ids_that_the_model_computes(remote, ranker, count_pulls):
     def ids(ids, tags, *_):
         return {"seen": ids[:, 2:] * 7 % ROWS, "items": ids[:, 1] * 7 % ROWS, "tags": tags}
 
     made, given = [], [*inputs(0), lambda own: own * 7 % ROWS]
-    spy = mock.patch.object(gpu.Lookup, "check", lambda own: made.append(own.stats()["pulls"]))
-    with spy, serve(Ranker, remote, "ranker", device="cuda", ids=ids) as served:
+    with serve(Ranker, remote, "ranker", device="cuda", ids=ids) as served:
         for _ in range(2):
             assert_same(served(*given), ranker(*given))
+            made.append(count_pulls())
     assert made[1] - made[0] == 1
 
 
@@ -137,6 +145,43 @@ def test_a_wrong_guess_costs_only_time(served, ranker, change):
     served(*inputs(0))
     with torch.inference_mode():
         assert_same(served(*given()), ranker(*given()))
+
+
+@pytest.mark.parametrize("is_captured", [False, True])
+def test_a_table_that_was_only_guessed_fails_no_request(cluster, remote, name, is_captured):
+    class Branches(nn.Module):
+        def __init__(self, version):
+            super().__init__()
+            self.first = mneme.torch.Embedding(version["rows"])
+            self.second = mneme.torch.Embedding(version["rows"])
+            self.rare = mneme.torch.Embedding(remote.table(f"{name}-rare"))
+
+        def forward(self, ids, is_rare):
+            rows = self.first(ids[:1]) + self.second(ids[1:])
+            return rows + self.rare(ids[1:]) if is_rare else rows
+
+    def is_dropped():
+        with contextlib.suppress(mneme.NoTableError):
+            rare.pull([0])
+            return False
+        return True
+
+    source = cluster.create_table(name, "dense", rows=2, dim=1, init="constant:1")
+    with cluster.begin_bundle(f"{name}-live", label="live") as new:
+        cluster.publish_all({f"{new.prefix}.rows": source})
+    cluster.publish(f"{name}-rare", source=source)
+    ids, rare = torch.tensor([0, 1]).cuda(), remote.table(f"{name}-rare")
+    with serve(Branches, remote, f"{name}-live", device="cuda") as served:
+        assert [served(ids, True).item() for _ in range(2)] == [3, 3]
+        replay = captured(lambda: served(ids, False)) if is_captured else lambda: served(ids, False)
+        cluster.drop(rare.name)
+        until(is_dropped)
+        assert replay().item() == 2
+        check_graphs()
+        with pytest.raises(mneme.NoTableError):
+            served(ids, True)
+        assert served(ids, False).item() == 2
+        assert served(ids.repeat(200), False).tolist() == [[2]] * 399  # by larger lookup objects
 
 
 def test_an_error_ends_its_own_request_only(served, ranker):

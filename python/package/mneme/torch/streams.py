@@ -7,6 +7,7 @@ errors and no others. A CUDA graph has its own too, and keeps its model for as l
 from __future__ import annotations
 
 import collections
+import contextlib
 import ctypes
 import threading
 import weakref
@@ -17,7 +18,7 @@ import torch
 from torch import nn
 
 from mneme import device, gpu, green
-from mneme.errors import UnsupportedError
+from mneme.errors import MnemeError, UnsupportedError
 from mneme.torch import guesses, requests
 from mneme.torch.lookup import Feature, Source, Use
 
@@ -59,78 +60,21 @@ def serve(model: nn.Module, sources: Iterable[Source]) -> None:
             _served.update({source: (tables, at) for at, source in enumerate(part)})
 
 
-class _Reader:
-    """A lookup object. A request's first lookup also reads the ids that its later ones are expected
-    to have. The GPU compares these, and reads them again only if they differ."""
+class _Lookup:
+    """A lookup object that is made at its first launch, and replaced when it is too small."""
 
     def __init__(self, tables: _Tables, on: torch.device) -> None:
-        self._tables, self._device = weakref.proxy(tables), on
-        #: The last is in use. The others are too small, but their lookups may yet fail.
-        self.lookups: list[gpu.Lookup] = []
+        self._tables, self._device = tables, on
+        #: The last is in use. The lookups of the others may yet fail.
+        self._made: list[gpu.Lookup] = []
         self._ids_max = [0] * len(tables.handles)
-        #: Follows its last lookup, unless that is captured.
-        self._event: Any = None
-        self._begin(None)
 
-    def _begin(self, request: requests.Request | None) -> None:
-        self._request = request
-        self._arguments = guesses.tensors_on_gpu(request.arguments.roots) if request else []
-        self._places: list[tuple[int, guesses.Place]] = []
-        #: By table, the expected ids of each later lookup, and their rows.
-        self._early: dict[int, list[tuple[torch.Tensor, torch.Tensor]]] = {}
-        #: The ids from the model's function, by table, and those of bags with `pool_at_nodes`.
-        self._listed: dict[int, list[torch.Tensor]] = {}
-        self.pooled: list[Any] = []
-
-    def read(self, ids: dict[int, Any], is_in_place: bool, request: Any) -> dict[int, Any]:
+    def launch(self, ids: dict[int, Any], count: torch.Tensor | None = None) -> dict[int, Any]:
         """The row of each id in f32, by the position of its table."""
-        flat = {at: own.reshape(-1) for at, own in ids.items()}
-        if request is not None and request is not self._request:
-            self._begin(request)
-            request.at_end.add(self.end)
-            return self._read_first(flat, request)
-        for at, own in () if is_in_place else ids.items():
-            if place := guesses.place_of(own, self._arguments):
-                self._places.append((at, place))
-        early = {at: self._early[at].pop(0) for at in flat if self._early.get(at)}
-        if [len(own) for own, _ in early.values()] != (sizes := [*map(len, flat.values())]):
-            return self._launch(flat)
-        differs = torch.cat([flat[at] != own for at, (own, _) in early.items()]).any()
-        again = self._launch(flat, differs * max(sizes))
-        return {at: torch.where(differs, again[at], rows) for at, (_, rows) in early.items()}
-
-    def add(self, uses: list[Use], features: list[Feature], *_: Any) -> None:
-        """Takes ids from the model's function, as a prefetch does."""
-        for feature in features:
-            tables, at = _served.get(uses[feature.source].source, (None, 0))
-            if tables == self._tables and getattr(feature.ids, "device", None) == self._device:
-                self._listed.setdefault(at, []).append(feature.ids)
-
-    def _read_first(self, ids: dict[int, Any], request: requests.Request) -> dict[int, Any]:
-        request.add_ids(self)
-        expected = {at: own for at, own in self._listed.items() if at not in ids}
-        for at, place in self._tables.places.get(request.method, ()):
-            found = None if at in self._listed else guesses.at_place(place, self._arguments)
-            if found is not None and found.device == self._device:
-                expected.setdefault(at, []).append(found)
-        parts = {at: [own] for at, own in ids.items()}
-        for at, all_ids in expected.items():
-            # These are copies, since the model may change its ids. A wrong guess must not fail.
-            last = self._tables.last_ids[at]
-            for own in (own.reshape(-1).long() for own in all_ids):
-                parts.setdefault(at, []).append(own.clone() if last is None else own.clamp(0, last))
-        joined = {at: torch.cat(own) if own[1:] else own[0] for at, own in parts.items()}
-        for at, rows in self._launch(joined).items():
-            self._early[at] = list(zip(parts[at], rows.split([len(own) for own in parts[at]])))
-        return {at: self._early[at].pop(0)[1] for at in ids}
-
-    def _launch(self, ids: dict[int, Any], count: torch.Tensor | None = None) -> dict[int, Any]:
-        if not self.lookups or any(len(own) > self._ids_max[at] for at, own in ids.items()):
+        if not self._made or any(len(own) > self._ids_max[at] for at, own in ids.items()):
             self._grow(ids)
         listed = [ids.get(at) for at in range(len(self._ids_max))]
-        rows = self.lookups[-1](listed, dtype=torch.float32, count=count)
-        if capture_of(stream := torch.cuda.current_stream(self._device))[0] is None:
-            self._event = stream.record_event()
+        rows = self._made[-1](listed, dtype=torch.float32, count=count)
         return {at: rows[at] for at in ids}
 
     def _grow(self, ids: dict[int, Any]) -> None:
@@ -142,7 +86,102 @@ class _Reader:
         lookup = gpu.Lookup(sources, device=self._device, checked=True)
         if not all(lookup.decodes):
             raise UnsupportedError("the GPU cannot convert these rows")
-        self.lookups, self._ids_max = [*self.lookups, lookup], sizes
+        self._made, self._ids_max = [*self._made, lookup], sizes
+
+    def check(self) -> None:
+        """Raises the error of a lookup that has failed."""
+        for lookup in reversed(self._made):
+            lookup.check()
+
+    def drop_outgrown(self) -> None:
+        """Call it only when all lookups have ended, and no graph has them."""
+        del self._made[:-1]
+
+
+class _Reader:
+    """The lookups of one request. The first also reads the ids that the later ones are expected to
+    have. The GPU compares these, and reads them again only if they differ or that read has failed.
+
+    One failed table spoils all rows of a lookup, and stops its object until the next check. So
+    guesses have an object of their own, whose errors are not raised.
+    """
+
+    def __init__(self, tables: _Tables, on: torch.device) -> None:
+        self._tables, self._device = weakref.proxy(tables), on
+        self._needed, self._guessed = _Lookup(self._tables, on), _Lookup(self._tables, on)
+        #: Follows its last lookup, unless that is captured.
+        self._event: Any = None
+        self._begin(None)
+
+    def _begin(self, request: requests.Request | None) -> None:
+        self._request = request
+        self._arguments = guesses.tensors_on_gpu(request.arguments.roots) if request else []
+        self._places: list[tuple[int, guesses.Place]] = []
+        #: By table, the expected ids of each lookup, and their rows.
+        self._early: dict[int, list[tuple[torch.Tensor, torch.Tensor]]] = {}
+        #: The ids from the model's function, by table, and those of bags with `pool_at_nodes`.
+        self._listed: dict[int, list[torch.Tensor]] = {}
+        self.pooled: list[Any] = []
+
+    def read(self, ids: dict[int, Any], is_in_place: bool, request: Any) -> dict[int, Any]:
+        """The row of each id in f32, by the position of its table."""
+        flat = {at: own.reshape(-1) for at, own in ids.items()}
+        try:
+            if request is not None and request is not self._request:
+                self._begin(request)
+                request.at_end.add(self.end)
+                self._read_early(flat, request)
+            elif not is_in_place:
+                places = ((at, guesses.place_of(own, self._arguments)) for at, own in ids.items())
+                self._places += [(at, place) for at, place in places if place]
+            return self._take(flat)
+        finally:
+            if capture_of(stream := torch.cuda.current_stream(self._device))[0] is None:
+                self._event = stream.record_event()
+
+    def add(self, uses: list[Use], features: list[Feature], *_: Any) -> None:
+        """Takes ids from the model's function, as a prefetch does."""
+        for feature in features:
+            tables, at = _served.get(uses[feature.source].source, (None, 0))
+            if tables == self._tables and getattr(feature.ids, "device", None) == self._device:
+                self._listed.setdefault(at, []).append(feature.ids)
+
+    def _read_early(self, ids: dict[int, Any], request: requests.Request) -> None:
+        """Reads the first lookup's ids together with the expected ones, if there are any."""
+        request.add_ids(self)
+        expected = {at: own for at, own in self._listed.items() if at not in ids}
+        for at, place in self._tables.places.get(request.method, ()):
+            found = None if at in self._listed else guesses.at_place(place, self._arguments)
+            if found is not None and found.device == self._device:
+                expected.setdefault(at, []).append(found)
+        if not expected:
+            return
+        parts = {at: [own] for at, own in ids.items()}
+        for at, all_ids in expected.items():
+            # These are copies, since the model may change its ids. One that is out of range would
+            # spoil the rows of all.
+            last = self._tables.last_ids[at]
+            for own in (own.reshape(-1).long() for own in all_ids):
+                parts.setdefault(at, []).append(own.clone() if last is None else own.clamp(0, last))
+        joined = {at: torch.cat(own) if own[1:] else own[0] for at, own in parts.items()}
+        for at, rows in self._guessed.launch(joined).items():
+            self._early[at] = list(zip(parts[at], rows.split([len(own) for own in parts[at]])))
+
+    def _take(self, ids: dict[int, Any]) -> dict[int, Any]:
+        early = {at: self._early[at].pop(0) for at in ids if self._early.get(at)}
+        if [len(own) for own, _ in early.values()] != (sizes := [*map(len, ids.values())]):
+            return self._needed.launch(ids)
+        differ = [ids[at] != own for at, (own, _) in early.items()]
+        have_failed = [rows[:1, 0].isnan() for _, rows in early.values()]
+        is_wrong = torch.cat([*differ, *have_failed]).any()
+        again = self._needed.launch(ids, is_wrong * max(sizes))
+        return {at: torch.where(is_wrong, again[at], rows) for at, (_, rows) in early.items()}
+
+    def check(self) -> None:
+        """Raises the error of a lookup whose rows the model has got."""
+        with contextlib.suppress(MnemeError):
+            self._guessed.check()
+        self._needed.check()
 
     def end(self) -> None:
         """Ends a request. Outside of a graph, it waits for the lookups and raises their error."""
@@ -153,10 +192,10 @@ class _Reader:
         if event is not None:
             event.synchronize()
             try:
-                for lookup in reversed(self.lookups):
-                    lookup.check()
+                self.check()
             finally:
-                del self.lookups[:-1]
+                self._guessed.drop_outgrown()
+                self._needed.drop_outgrown()
                 self._tables.idle[self._device].append(self)
 
 
@@ -192,8 +231,8 @@ def check_graphs() -> None:
     have reached the host, and before they leave the program.
     """
     for graph in list(_graphs.values()):
-        for lookup in [own for reader in list(graph.readers.values()) for own in reader.lookups]:
-            lookup.check()
+        for reader in list(graph.readers.values()):
+            reader.check()
     release_graphs()
 
 
