@@ -148,9 +148,14 @@ def test_bad_bags_are_refused_before_a_row_is_created(create):
         ((IDS[None], [0, 7]), "ids of shape"),
         ((IDS, [0, 7], torch.ones(6)), "weights of shape"),
         ((IDS, [0, 7], torch.ones(7)), "mode 'sum'"),
+        ((IDS, [0, 7], torch.ones(7, requires_grad=True)), "mode 'sum'"),
     ]:
         with pytest.raises(ValueError, match=said):
             bag(*arguments)
+    bags, learned = mneme.torch.EmbeddingBagCollection({"a": table}), torch.ones(7).requires_grad_()
+    for arguments, said in [((IDS, [1], learned), "from 0"), ((IDS, [0], learned[1:]), "for each")]:
+        with pytest.raises(ValueError, match=said):
+            bags({"a": arguments})
     assert len(table) == 0
 
 
@@ -161,7 +166,7 @@ def test_a_table_takes_no_step_unless_backward_reaches_its_rows(create):
     loss = bags({"a": ([1], [0], weights), "b": [[1]]})["a"].sum()
     (gradient,) = torch.autograd.grad(loss, weights, create_graph=True)
     assert gradient == 4
-    with pytest.raises(NotImplementedError, match="derivative"):
+    with pytest.raises(RuntimeError, match="derivative.*per_sample_weights"):
         gradient.backward(retain_graph=True)
     loss.backward()
     with pytest.raises(RuntimeError, match="a second time"):
@@ -229,6 +234,22 @@ def test_batched_gradients_of_weights_equal_those_of_torch(create, inputs):
     assert_close(found, jacobian(lambda own: local(*inputs, own), weights))
 
 
+@pytest.mark.parametrize("shape", [(0, 3), (2, 0), (2, 3)])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_an_attached_bag_trains_its_rows_and_learned_weights(attach, shape, dtype):
+    def step(bag):
+        weights = torch.full(ids.shape, 0.5, dtype=dtype, requires_grad=True)
+        (pooled := bag(ids, offsets, weights)).sum().backward()
+        assert bag.weight.grad.dtype == dtype
+        torch.optim.SGD(bag.parameters(), 1).step()
+        return pooled, weights.grad, bag.weight.detach().clone()
+
+    rows, options = torch.arange(40, dtype=dtype).view(10, 4), {"mode": "sum", "padding_idx": 3}
+    plain = nn.EmbeddingBag.from_pretrained(rows, freeze=False, **options)
+    ids, offsets = IDS[: shape[0] * shape[1]], torch.arange(shape[0]) * shape[1]
+    assert_close(step(attach(copy.deepcopy(plain))), step(plain))
+
+
 def test_the_tensors_of_a_lookup_stay_resizable(create):
     bag = mneme.torch.EmbeddingBag(create(), mode="sum", freeze=True)
     weights, gradient = torch.ones(7, requires_grad=True), torch.ones(4, 4)
@@ -244,7 +265,7 @@ def test_string_ids_take_vmap_and_lose_no_tangent(create):
     bag = mneme.torch.EmbeddingBag(table, mode="sum", padding_idx="").eval()
     for scaled in (lambda scale: bag(ids) * scale, lambda s: bag(ids, None, s.expand(2, 2))):
         assert torch.vmap(scaled)(torch.arange(2.0))[:, :, 0].tolist() == [[0, 0], [7, 14]]
-    with forward_ad.dual_level(), pytest.raises(NotImplementedError, match="forward mode"):
+    with forward_ad.dual_level(), pytest.raises(NotImplementedError, match="forward AD"):
         bag(ids, None, forward_ad.make_dual(torch.ones(2, 2), torch.ones(2, 2)))
 
 

@@ -17,7 +17,7 @@ from mneme.errors import MnemeError
 from mneme.status import Status
 from mneme.table import Table
 from mneme.torch import engine, operators, private
-from mneme.torch.lookup import Feature, Ids, Source, Use, bags_of, each_id, on_host
+from mneme.torch.lookup import Feature, Ids, Source, Use, bags_of, each_id
 from mneme.torch.pooling import Pulled, checked_mode, pool
 from mneme.torch.prefetches import Prefetch
 
@@ -172,16 +172,9 @@ class TableModule(torch.nn.Module):
 
     def _look_up(self, features: list[Feature], **options: Any) -> list[torch.Tensor]:
         """`options` are those of the engine."""
-        if private.is_transformed() and any(own.weights is not None for own in features):
-            return self._weigh_by_torch(features)
-        return self._by_engine(features, self._like, **options)
-
-    def _by_engine(
-        self, features: list[Feature], like: torch.Tensor, **options: Any
-    ) -> list[torch.Tensor]:
         uses, prefetched = self._uses(), self._prefetched
         outputs = engine.look_up(
-            uses, features, like, self.pool_at_nodes, prefetched=prefetched, **options
+            uses, features, self._like, self.pool_at_nodes, prefetched=prefetched, **options
         )
         if prefetched:  # the batches before the one that was taken are dropped too
             taken = [at for at, own in enumerate(prefetched) if not own.tables]
@@ -193,22 +186,6 @@ class TableModule(torch.nn.Module):
                 source.gradient.begins_pass = True
                 source.gradient.watch.on_lookup(source.name)
         return outputs
-
-    def _weigh_by_torch(self, features: list[Feature]) -> list[torch.Tensor]:
-        """Under `vmap` Rust cannot read weights. It then gives the row of each weighted id."""
-        features = on_host(features)
-        plain = [own if own.weights is None else each_id(own.source, own.ids) for own in features]
-        like = self._like.float()
-        outputs = self._by_engine(plain, like)
-        for at, (_, source, mode, ids, bags, offsets, weights) in enumerate(features):
-            if weights is not None:
-                rows, index = outputs[at], torch.arange(len(ids), device=like.device)
-                is_padding = torch.as_tensor(self.sources[source].is_padding(ids))
-                rows = rows.masked_fill(is_padding.to(like.device)[:, None], 0)
-                offsets = np.arange(bags) * len(ids) // bags if offsets is None else offsets
-                weights = torch.as_tensor(weights).flatten()
-                outputs[at] = pool(Pulled(rows, index, None), offsets, weights, mode, False)[:bags]
-        return [own.to(self._like.dtype) for own in outputs]
 
     def _features_to_prefetch(self, input: Any) -> list[Feature]:
         """The features of an input, or none if the nodes pool them."""

@@ -11,7 +11,7 @@ from torch.nn import functional
 from mneme import _mneme
 from mneme.torch import streams
 from mneme.torch.lookup import Feature, Use, each_id, integers, on_host
-from mneme.torch.pooling import Pulled, pool
+from mneme.torch.pooling import Pulled, pool_feature
 from mneme.torch.prefetches import pools_at_nodes
 from mneme.torch.tensors import to_device
 
@@ -35,16 +35,13 @@ class Indexed(NamedTuple):
         """The output of each feature, from those rows on the GPU. `shape` is that of the only
         output, if that is no matrix."""
         outputs = []
-        for _, at, mode, index, bags, offsets, weights in self.features:
-            if mode == "select":
+        for feature in self.features:
+            index, at = feature.ids, feature.source
+            if feature.mode == "select":
                 index = index.view(shape[:-1]) if shape else index
                 outputs.append(functional.embedding(index, rows[at]))
-                continue
-            if offsets is None:
-                offsets = torch.arange(bags, device=index.device) * (len(index) // max(bags, 1))
-            weights = None if weights is None else torch.as_tensor(weights).flatten()
-            pulled = Pulled(rows[at], index, self.padding[at])
-            outputs.append(pool(pulled, offsets, weights, mode, len(offsets) > bags))
+            else:
+                outputs.append(pool_feature(Pulled(rows[at], index, self.padding[at]), feature))
         return outputs
 
 

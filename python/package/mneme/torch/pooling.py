@@ -1,4 +1,4 @@
-"""Pools the rows of a traced lookup with torch's own operators, so that a compiler sees them."""
+"""Pools rows with torch's own operators, for a compiler, a GPU, or weights that need a gradient."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import torch
 from torch.nn import functional
 
 from mneme.torch import private
+from mneme.torch.lookup import Feature
 
 #: In the order in which torch numbers them.
 _MODES = ("sum", "mean", "max")
@@ -50,7 +51,18 @@ def pool(
     return functional.embedding_bag(index, rows, offsets, per_sample_weights=weights, **options)
 
 
+def pool_feature(pulled: Pulled, feature: Feature) -> torch.Tensor:
+    """`pool` for the bags of a feature. The index has one dimension."""
+    _, _, mode, _, bags, offsets, weights = feature
+    if offsets is None:
+        length = len(pulled.index) // max(bags, 1)
+        offsets = torch.arange(bags, device=pulled.index.device) * length
+    weights = None if weights is None else torch.as_tensor(weights).flatten()
+    return pool(pulled, offsets, weights, mode, len(offsets) > bags)
+
+
 def _like(given: Any, other: torch.Tensor) -> torch.Tensor | None:
     if given is None:
         return None
-    return (given if isinstance(given, torch.Tensor) else torch.as_tensor(given)).to(other)
+    # An array is copied, because autograd would not notice a later change of it.
+    return (given if isinstance(given, torch.Tensor) else torch.tensor(given)).to(other)

@@ -112,8 +112,6 @@ _set_strategy = _find("_C._dynamo.eval_frame.set_code_exec_strategy")
 _Strategy = _find("_C._dynamo.eval_frame._FrameExecStrategy")
 _Action = _find("_C._dynamo.eval_frame._FrameAction")
 _compile_context = _find("_guards.CompileContext.try_get")
-_is_batched = _find("_C._functorch.is_batchedtensor", _never)
-_is_legacy_batched = _find("_C._functorch.is_legacy_batchedtensor", _never)
 _has_forward_mode = _find("_C._is_fwd_grad_enabled")
 _has_function_mode = _find("_C._is_torch_function_mode_enabled", _never)
 _function_modes = _find("_C._len_torch_function_stack")
@@ -171,11 +169,6 @@ def never_compile(*functions: Any, but_its_calls: bool = False) -> None:
 def is_observed() -> bool:
     """Whether a tracer, a transform or a mode wants to see this thread's calls of torch."""
     return bool(_has_function_mode() or is_tracing() or is_transformed())
-
-
-def is_batched(gradient: torch.Tensor | None) -> bool:
-    """Whether a gradient comes from `is_grads_batched` or `vmap`, and so has no memory to read."""
-    return gradient is not None and bool(_is_legacy_batched(gradient) or _is_batched(gradient))
 
 
 def is_in_recorded_function() -> bool:
