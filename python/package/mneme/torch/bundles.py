@@ -22,7 +22,7 @@ from torch.nn.parameter import is_lazy
 from mneme import bundles, green
 from mneme.bundles import BundleVersion, Follower, Names
 from mneme.client import Client
-from mneme.errors import InvalidError, NoTableError, NotFiniteError, NotPermittedError, PushError
+from mneme.errors import InvalidError, NoTableError, NotFiniteError, NotPermittedError
 from mneme.table import Table
 from mneme.torch import (
     batches,
@@ -118,7 +118,7 @@ def publish_bundle(
     if unknown := options.keys() - known:
         raise TypeError(f"publish_bundle() got an unexpected keyword argument '{min(unknown)}'")
     fence.check_now(places.sources(model).values())
-    _finish_step(model)
+    places.finish_steps(model, "publish")
     rows = _rows_of_weights(model, weights, weights_limit, force)
 
     more: dict[str, Any] = {"number": number, "replace_open": replace_open, "force": force}
@@ -137,16 +137,6 @@ def publish_bundle(
 
 def _all_sources(model: nn.Module) -> dict[str, Source]:
     return places.sources(model) | places.sources(model, sealed=True)
-
-
-def _finish_step(model: nn.Module) -> None:
-    places.flush(model)
-    for rows in places.attached(model).values():
-        rows.check_finished()
-    for pusher in places.pushers(model):
-        if pusher.is_synchronous and pusher.has_failed:
-            raise PushError("the last step has failed: call step() again before you publish")
-        pusher.flush()
 
 
 def _paths(model: nn.Module) -> dict[Rows, str]:

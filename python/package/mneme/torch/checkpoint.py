@@ -15,14 +15,14 @@ import pathlib
 import pickle
 import warnings
 import zipfile
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from typing import Any
 
 import torch
 
 from mneme import files, writes
 from mneme.client import Client
-from mneme.errors import FileError, InvalidError, MnemeError, PushError, TableStateError
+from mneme.errors import FileError, InvalidError, MnemeError, TableStateError
 from mneme.torch import fence, places
 from mneme.torch.attached.rules import bind_loaded
 from mneme.torch.attached.stores import Rows
@@ -71,7 +71,7 @@ def save(
     """
     model = unwrapped(model)
     ranks = Ranks.of(process_group, places.devices(model))
-    _save(model, pathlib.Path(folder), state or {}, _dense, repository, ranks)
+    _save(model, pathlib.Path(folder), ranks, state or {}, repository, has_dense=True)
 
 
 def save_tables(model: torch.nn.Module, folder: pathlib.Path) -> None:
@@ -82,9 +82,9 @@ def save_tables(model: torch.nn.Module, folder: pathlib.Path) -> None:
     model = unwrapped(model)
     ranks = Ranks.of(None, places.devices(model))
     if places.pushers(model):
-        _save(model, folder, {}, lambda _: None, None, ranks)
+        _save(model, folder, ranks, {})
     elif ranks is None or ranks.rank == 0:
-        _save(model, folder, {}, lambda _: None, None, None)
+        _save(model, folder, None, {})
 
 
 def load_tables(model: torch.nn.Module, folder: pathlib.Path, erased: Erased) -> None:
@@ -103,10 +103,10 @@ def load_tables(model: torch.nn.Module, folder: pathlib.Path, erased: Erased) ->
 def _save(
     model: torch.nn.Module,
     folder: pathlib.Path,
-    state: Mapping[str, Any],
-    dense: Callable[[torch.nn.Module], dict[str, Any] | None],
-    repository: str | None,
     ranks: Ranks | None,
+    state: Mapping[str, Any],
+    repository: str | None = None,
+    has_dense: bool = False,
 ) -> None:
     files.local_path("folder", folder)
     pushers = places.pushers(model)
@@ -117,13 +117,7 @@ def _save(
         ranks = None
     with together(ranks, "the checkpoint"):
         fence.check(places.sources(model).values())
-        for rows in places.attached(model).values():
-            rows.check_finished()
-        if any(pusher.is_synchronous and pusher.has_failed for pusher in pushers):
-            raise PushError("the last step has failed: call step() again before you save")
-        places.flush(model)
-        for pusher in pushers:
-            pusher.flush()
+        places.finish_steps(model, "save")
         for source in places.sources(model).values():
             source.table.flush()
     if ranks is not None:
@@ -132,7 +126,7 @@ def _save(
         if is_writer:
             with dense_only():  # the snapshot has the optimizer state of attached tables
                 others = {name: _state_of(own) for name, own in state.items()}
-                saved = {"model": dense(model), "state": others, **by_rank}
+                saved = {"model": _dense(model) if has_dense else None, "state": others, **by_rank}
                 _write(model, folder, saved, repository)
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from mneme.errors import PushError
 from mneme.torch.attached import weight
 from mneme.torch.attached.stores import Rows
 from mneme.torch.lookup import Source
@@ -81,6 +82,17 @@ def flush(model: torch.nn.Module) -> None:
     """
     for source in sources(model).values() if unfinished else ():
         source.wait_for_step()
+
+
+def finish_steps(model: torch.nn.Module, action: str) -> None:
+    """Waits for all pushes of the model's optimizers. Refuses to `action` after half a step."""
+    flush(model)
+    for rows in attached(model).values():
+        rows.check_finished()
+    for pusher in pushers(model):
+        if pusher.is_synchronous and pusher.has_failed:
+            raise PushError(f"the last step has failed: call step() again before you {action}")
+        pusher.flush()
 
 
 def devices(model: torch.nn.Module) -> Iterator[torch.device]:

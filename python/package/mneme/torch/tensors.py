@@ -76,8 +76,6 @@ def staging(rows: int, dim: int, device: torch.device) -> torch.Tensor:
 
 def to_device(staged: torch.Tensor, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
     """A tensor of the host on a device. The host does not wait for a CUDA device."""
-    if device == HOST and dtype is staged.dtype:
-        return staged
     if device.type != "cuda":
         return staged.to(device, dtype)
     if dtype != staged.dtype or not staged.is_pinned():
