@@ -346,6 +346,21 @@ def test_only_distinct_ids_leave_the_gpu_in_training(cluster, name, kind):
         torch.testing.assert_close(model(*given), plain(*given), atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.parametrize("place", ["cpu", "cuda"])
+@pytest.mark.parametrize("rows", [2, ROWS])
+def test_learned_weights_get_their_gradient_on_the_gpu(cluster, name, place, rows):
+    def step(bag, ids):
+        weights = torch.full(ids.shape, 0.5).cuda().requires_grad_()
+        (pooled := bag(ids, None, weights)).square().sum().backward()
+        torch.optim.SGD(bag.parameters(), 0.1).step()
+        return pooled, weights.grad, bag.weight.detach().clone()
+
+    plain = copy.deepcopy(bag := nn.EmbeddingBag(ROWS, 4, mode="sum", padding_idx=1).cuda())
+    mneme.torch.attach(bag, cluster, name, durability="memory")
+    ids = torch.arange(24).view(8, 3) % rows
+    torch.testing.assert_close(step(bag, ids.to(place)), step(plain, ids.cuda()))
+
+
 def test_large_gradients_reach_the_host_on_a_stream_of_their_own(cluster, name):
     def to_host(*arguments, **options):
         streams.append(torch.cuda.current_stream().cuda_stream)
