@@ -190,7 +190,7 @@ pub use options::{
     Transport, Values, WhereReport,
 };
 #[doc(hidden)]
-pub use overload::InFlight;
+pub use overload::{Delivered, InFlight};
 pub use paths::adapter::RdmaStats;
 pub use paths::frames::rdma_features::RdmaFeatureTest;
 pub use paths::frames::rdma_test::RdmaPortTest;

@@ -556,8 +556,10 @@ pub(crate) const BUSY_WITH: (u64, u64) = (4, 2 << 20);
 /// A program has paused if none of its calls begins or ends for this long.
 pub(crate) const PROGRAM_PAUSE_MIN: Duration = Duration::from_millis(5);
 
-/// While a program is behind, a step counts as at most so many times its value when shedding began.
-pub(crate) const PROGRAM_STEP_GROWTH_MAX: u64 = 2;
+/// The sleep of a program's thread whose call is refused for lack of room. A shorter one is left
+/// out, because its timer would cost more than it saves.
+pub(crate) const PROGRAM_SLEEP: std::ops::RangeInclusive<Duration> =
+    Duration::from_millis(1)..=Duration::from_millis(10);
 
 /// A thread yields its core after this many refused calls in a row. It may be repeating them in a
 /// loop, which would hold up the calls that are let through.

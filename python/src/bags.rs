@@ -475,18 +475,4 @@ impl Bags {
     fn positions<'a>(&self, rows: &'a Rows) -> &'a [usize] {
         &rows.index[self.ids.start..][..self.bounds[self.count()]]
     }
-
-    /// The gradient of each id's weight: the dot product of its row and its bag's gradient.
-    pub fn weight_gradients(&self, rows: &Rows, gradients: Gradients<'_>) -> Vec<f32> {
-        let mut found = vec![0.0; self.ids.len()];
-        for bag in 0..self.count() {
-            let gradient = gradients.row(bag, rows.dim);
-            for (id, position) in self.members(bag, rows) {
-                let pairs = rows.row(position).iter().zip(gradient);
-                let products = pairs.map(|(&a, &b)| f64::from(a) * f64::from(b));
-                found[id] = products.sum::<f64>() as f32;
-            }
-        }
-        found
-    }
 }

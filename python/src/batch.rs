@@ -60,8 +60,8 @@ pub struct Feature<'py> {
     offsets: Option<Any<'py>>,
 }
 
-/// A feature's weights, and whether they need a gradient.
-type Weights<'py> = Option<(PyReadonlyArray1<'py, f32>, bool)>;
+/// A feature's weights.
+type Weights<'py> = Option<PyReadonlyArray1<'py, f32>>;
 
 /// One table's part of a batch.
 #[derive(Debug, Default)]
@@ -89,7 +89,6 @@ struct BagsAtNodes {
 struct Output {
     part: usize,
     bags: Bags,
-    trains_weights: bool,
     dim: usize,
     /// The tensor that holds it, and its first column there.
     tensor: usize,
@@ -268,13 +267,12 @@ impl Output {
             read_keys::<u64>(given, &mut offsets)?;
         }
         let offsets = given.offsets.as_ref().map(|_| offsets.as_slice());
-        let copied = weights.as_ref().map(|(own, _)| own.to_vec()).transpose()?;
+        let copied = weights.as_ref().map(|own| own.to_vec()).transpose()?;
         let bags = Bags::new(mode, first..ids.len(), given.bags, offsets, copied);
         let wrong = |why| errors::invalid(py, format!("{}: {why}", given.name));
         Ok(Self {
             part: given.source,
             bags: bags.map_err(wrong)?,
-            trains_weights: matches!(weights, Some((_, true))),
             dim,
             tensor: 0,
             column: 0,
@@ -293,7 +291,7 @@ impl Output {
 
     /// Whether the backward pass reads the rows.
     fn keeps_rows(&self) -> bool {
-        self.trains_weights || self.bags.mode == Mode::Max
+        self.bags.mode == Mode::Max
     }
 }
 
@@ -532,9 +530,6 @@ impl Batch {
 /// A table's keys, their summed gradients or [`BagGradients`], and whether these are finite.
 type Sparse<'py> = (Any<'py>, Any<'py>, bool);
 
-/// The gradients of each table, and of each feature's weights.
-type Summed<'py> = (Vec<Option<Sparse<'py>>>, Vec<Option<Any<'py>>>);
-
 #[pymethods]
 impl Batch {
     /// Whether all rows were read in place, so that sharing a pull would have saved nothing.
@@ -549,19 +544,16 @@ impl Batch {
         &self,
         py: Python<'py>,
         gradients: Vec<Option<Any<'py>>>,
-    ) -> PyResult<Summed<'py>> {
+    ) -> PyResult<Vec<Option<Sparse<'py>>>> {
         let given = gradients
             .iter()
             .map(|own| own.as_ref().map(Matrix::of).transpose());
         let given = given.collect::<PyResult<Vec<_>>>()?;
         let gradients = self.gradients(&given);
         let gradients = gradients.ok_or_else(|| misfit(py, "the gradients"))?;
-        let reached = || {
-            let all = self.outputs.iter().zip(&gradients);
-            all.map(|(output, own)| Some((output, (*own)?)))
-        };
         let mut features = vec![Vec::new(); self.parts.len()];
-        for (output, gradient) in reached().flatten() {
+        for (output, gradient) in self.outputs.iter().zip(gradients) {
+            let Some(gradient) = gradient else { continue };
             check_room(py, 1, output.bags.backward_bytes(output.dim))?;
             features[output.part].push((&output.bags, gradient));
         }
@@ -581,7 +573,7 @@ impl Batch {
 
         let outs = Vec::from_iter(sums.iter_mut().map(|own| own.as_mut()?.floats_mut()));
         let mut are_finite = vec![true; outs.len()];
-        let of_weights = py.detach(|| {
+        py.detach(|| {
             let bytes = outs.iter().flatten().map(|out| size_of_val(*out)).sum();
             let tables = self
                 .parts
@@ -595,11 +587,6 @@ impl Batch {
                     *is_finite = all_finite(Dtype::F32, out.as_bytes());
                 }
             });
-            Vec::from_iter(reached().map(|own| {
-                let (output, gradient) = own.filter(|own| own.0.trains_weights)?;
-                let rows = &self.parts[output.part].rows;
-                Some(output.bags.weight_gradients(rows, gradient))
-            }))
         });
         let sparse = |((part, sums), is_finite): ((&Part, Option<Any<'py>>), bool)| {
             let Some(sums) = sums else { return Ok(None) };
@@ -609,10 +596,8 @@ impl Batch {
             .into_iter()
             .map(|own| Some(own?.into_array().into_any()));
         let sums = sums.zip(of_bags).map(|(sums, of_bags)| sums.or(of_bags));
-        let of_rows = self.parts.iter().zip(sums).zip(are_finite).map(sparse);
-        let array = |own: Option<Vec<f32>>| Some(PyArray1::from_vec(py, own?).into_any());
-        let of_weights = of_weights.into_iter().map(array).collect();
-        Ok((of_rows.collect::<PyResult<_>>()?, of_weights))
+        let all = self.parts.iter().zip(sums).zip(are_finite);
+        all.map(sparse).collect()
     }
 }
 

@@ -1,11 +1,11 @@
 //! The client's gate for overloads, as Python's pulls use it. It is asked before the keys are
-//! copied, and is told when the caller has its rows.
+//! read, and is told when the caller has its rows.
 
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mneme_client::{AskedKeys, Gate, InFlight, KeyType, PullOptions, Refused};
+use mneme_client::{AskedKeys, Delivered, Gate, InFlight, KeyType, PullOptions, Refused};
 use numpy::{PyUntypedArray, PyUntypedArrayMethods};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};
@@ -35,14 +35,12 @@ impl Admitted {
     /// Records that the caller now has its result.
     #[inline]
     pub fn ended(self, gate: Gate<'_>, has_failed: bool) {
-        if !has_failed || self.was_queued {
-            gate.delivered(
-                self.in_flight,
-                self.began.elapsed(),
-                self.deadline,
-                has_failed,
-            );
-        }
+        let result = match (has_failed, self.was_queued) {
+            (false, _) => Delivered::Rows,
+            (true, true) => Delivered::QueueError,
+            (true, false) => Delivered::Error,
+        };
+        gate.delivered(self.in_flight, self.began.elapsed(), self.deadline, result);
     }
 }
 
@@ -51,23 +49,25 @@ impl Admitted {
 pub struct Refusal {
     why: Refused,
     first: Arc<Opened>,
-    /// The tables of a call of several.
-    tables: Option<Py<PyList>>,
+    /// Each is a `Table` or a name.
+    tables: Py<PyList>,
 }
 
 impl Refusal {
-    /// Adds the tables of a call of several, which are the keys of a dict.
-    pub fn of(mut self, by_table: &Bound<'_, PyDict>) -> Self {
-        self.tables = Some(by_table.keys().unbind());
-        self
+    /// The exception of a blocking call, whose thread may first have to leave the GIL to others.
+    pub fn raise(self, py: Python<'_>) -> PyErr {
+        if !self.why.sleep.is_zero() {
+            py.detach(|| std::thread::sleep(self.why.sleep));
+        }
+        self.exception(py)
     }
 
     /// A new exception. Those of its other tables are made when they are read.
     pub fn exception(&self, py: Python<'_>) -> PyErr {
         let table = Some(self.first.rows.table.as_str());
         let exception = errors::of_client(py, table, &self.why.clone().into());
-        let note = |tables| exception.value(py).setattr(intern!(py, "_refused"), tables);
-        (self.tables.as_ref().map(note).and_then(Result::err)).unwrap_or(exception)
+        let noted = (exception.value(py)).setattr(intern!(py, "_refused"), &self.tables);
+        noted.err().unwrap_or(exception)
     }
 
     /// Shows the garbage collector the caller's objects.
@@ -79,20 +79,27 @@ impl Refusal {
 /// The gate's answer.
 pub type Decision = Result<Admitted, Refusal>;
 
-/// Asks the gate about a call, which has a `Table` or a name, keys and options for each table.
+/// The tables of a call, each a `Table` or a name, with their keys as the caller gave them.
+#[derive(Clone, Copy)]
+pub enum Asked<'a, 'py> {
+    Alone(&'a Any<'py>, &'a Any<'py>),
+    ByTable(&'a Bound<'py, PyDict>),
+}
+
+/// Asks the gate about a call. `options` gives those of the table at a position.
 ///
 /// # Errors
 /// The call has a table of another client, or was interrupted.
 #[inline(always)]
-pub fn ask<'a, 'py>(
+pub fn ask<'o>(
     link: &Link,
     (live, gate): (&Arc<Live>, Gate<'_>),
-    deadline: Option<Duration>,
-    tables: impl ExactSizeIterator<Item = (Any<'py>, Any<'py>, &'a PullOptions)>,
+    asked: Asked<'_, '_>,
+    options: &dyn Fn(usize) -> &'o PullOptions,
 ) -> PyResult<Decision> {
-    let began = Instant::now();
+    let (began, deadline) = (Instant::now(), options(0).deadline);
     let in_flight = if gate.is_needed() {
-        ask_in_overload(link, (live, gate), tables)?
+        ask_in_overload(link, (live, gate), asked, options)?
     } else {
         Ok(None)
     };
@@ -107,35 +114,40 @@ pub fn ask<'a, 'py>(
 /// A call passes if one of its tables is not open yet, or its keys cannot be counted. The client
 /// asks again about its nodes when it has the keys.
 #[cold]
-fn ask_in_overload<'a, 'py>(
+fn ask_in_overload<'o>(
     link: &Link,
     (live, gate): (&Arc<Live>, Gate<'_>),
-    tables: impl ExactSizeIterator<Item = (Any<'py>, Any<'py>, &'a PullOptions)>,
+    asked: Asked<'_, '_>,
+    options: &dyn Fn(usize) -> &'o PullOptions,
 ) -> PyResult<Result<Option<InFlight>, Refusal>> {
+    let tables = match asked {
+        Asked::Alone(table, _) => PyList::new(table.py(), [table])?,
+        Asked::ByTable(keys) => keys.keys(),
+    };
+    let py = tables.py();
     let mut all = Vec::with_capacity(tables.len());
-    for (target, keys, options) in tables {
-        let opened = Target::of(&target)?.open(target.py(), link, live)?;
-        let Some((opened, count)) = opened.zip(count(&keys)?) else {
+    for target in &tables {
+        let Some(opened) = Target::of(&target)?.open(py, link, live)? else {
             return Ok(Ok(None));
         };
-        all.push((opened, keys, count, options));
+        all.push((opened, target, options(all.len())));
     }
     let failed = Cell::new(None);
-    let pulls = all.iter().filter_map(|(opened, given, count, options)| {
+    let pulls = all.iter().filter_map(|(opened, target, options)| {
         let keys = Unread {
-            given,
-            count: *count,
+            asked,
+            target,
             key_type: opened.key_type,
             failed: &failed,
         };
-        Some((opened.table(given.py()).ok()?.as_async(), keys, *options))
+        Some((opened.table(py).ok()?.as_async(), keys, *options))
     });
     let decision = gate.admit(pulls);
     failed.take().map_or(Ok(()), Err)?;
     Ok(decision.map_err(|why| Refusal {
         why,
         first: Arc::clone(&all[0].0),
-        tables: None,
+        tables: tables.unbind(),
     }))
 }
 
@@ -155,28 +167,45 @@ fn count(keys: &Any<'_>) -> PyResult<Option<usize>> {
     }
 }
 
-/// A table's keys, which are read only if the gate needs them. It rarely needs those of all tables.
+/// A table's keys, which are not even touched unless the gate needs them.
 #[derive(Clone, Copy)]
 struct Unread<'a, 'py> {
-    given: &'a Any<'py>,
-    count: usize,
+    asked: Asked<'a, 'py>,
+    target: &'a Any<'py>,
     key_type: KeyType,
     failed: &'a Cell<Option<PyErr>>,
 }
 
+impl<'py> Unread<'_, 'py> {
+    /// The keys and their number, if [`count`] knows that.
+    fn get(self) -> Option<(Any<'py>, usize)> {
+        let keys = match self.asked {
+            Asked::Alone(_, keys) => keys.clone(),
+            Asked::ByTable(keys) => self.or_none(keys.get_item(self.target))??,
+        };
+        let count = self.or_none(count(&keys))??;
+        Some((keys, count))
+    }
+
+    fn or_none<T>(self, result: PyResult<T>) -> Option<T> {
+        // The pull raises the error of a bad argument when it reads the keys.
+        let is_own = |error: &PyErr| !errors::is_bad_argument(self.target.py(), error);
+        let keep = |error| {
+            self.failed
+                .set(self.failed.take().or(Some(error).filter(is_own)))
+        };
+        result.map_err(keep).ok()
+    }
+}
+
 impl AskedKeys for Unread<'_, '_> {
-    fn count(self) -> usize {
-        self.count
+    fn count(self) -> Option<usize> {
+        Some(self.get()?.1)
     }
 
     fn search<T>(self, find: impl FnOnce(mneme_client::Keys<'_>) -> Option<T>) -> Option<T> {
         let mut keys = Keys::NONE;
-        match keys.read(self.given, self.key_type) {
-            Ok(_) => return find(keys.lend()),
-            // The pull raises it when it reads them.
-            Err(error) if errors::is_bad_argument(self.given.py(), &error) => {}
-            Err(error) => self.failed.set(Some(error)),
-        }
-        None
+        self.or_none(keys.read(&self.get()?.0, self.key_type))?;
+        find(keys.lend())
     }
 }

@@ -14,7 +14,7 @@ use pyo3::types::{PyDict, PyString};
 use pyo3::{IntoPyObjectExt, PyTraverseError, PyVisit};
 
 use crate::arrays::{Plain, Shape, check_disjoint, status_array};
-use crate::gate::{self, Admitted, Decision};
+use crate::gate::{self, Admitted, Asked, Decision};
 use crate::jobs::Job;
 use crate::key_reader::append_keys;
 use crate::keys::{KeyRange, Keys, ManyKeys};
@@ -50,6 +50,33 @@ pub struct Wanted<'a, 'py> {
     pub offsets: Option<&'a [usize]>,
 }
 
+/// The options of a pull of several tables.
+struct Options {
+    of_all: PullOptions,
+    /// Empty, or in place of `of_all`.
+    of_each: Vec<PullOptions>,
+}
+
+impl Options {
+    fn new(py: Python<'_>, missing: Option<&Policies>, deadline: Option<f64>) -> PyResult<Self> {
+        let (of_all, of_each) = match missing {
+            None => (None, &[][..]),
+            Some(Policies::All(policy)) => (Some(policy.as_str()), &[][..]),
+            Some(Policies::Each(policies)) => (None, &policies[..]),
+        };
+        let options = |policy| pull_options(py, policy, deadline);
+        let of_each = of_each.iter().map(|policy| options(Some(policy)));
+        Ok(Self {
+            of_all: options(of_all)?,
+            of_each: of_each.collect::<PyResult<_>>()?,
+        })
+    }
+
+    fn at(&self, table: usize) -> &PullOptions {
+        self.of_each.get(table).unwrap_or(&self.of_all)
+    }
+}
+
 /// The arguments of a pull of several tables.
 struct Arguments<'py> {
     /// A copy of the caller's keys by table. It becomes the result, because that is cheaper than to
@@ -57,9 +84,7 @@ struct Arguments<'py> {
     by_table: Bound<'py, PyDict>,
     /// Empty, or with an item for each table.
     outs: Vec<Option<Any<'py>>>,
-    options: PullOptions,
-    /// Empty, or in place of `options`.
-    own_options: Vec<PullOptions>,
+    options: Options,
     /// Empty, or with an item for each table.
     offsets: Vec<Option<Vec<usize>>>,
 }
@@ -68,22 +93,13 @@ impl<'py> Arguments<'py> {
     fn new(
         keys: &Bound<'py, PyDict>,
         outs: Option<Vec<Option<Any<'py>>>>,
-        missing: Option<Policies>,
-        deadline: Option<f64>,
+        options: Options,
         offsets: Option<Vec<Option<Any<'py>>>>,
     ) -> PyResult<Self> {
-        let options = |policy| pull_options(keys.py(), policy, deadline);
-        let (of_all, of_each) = match &missing {
-            None => (None, &[][..]),
-            Some(Policies::All(policy)) => (Some(policy.as_str()), &[][..]),
-            Some(Policies::Each(policies)) => (None, &policies[..]),
-        };
-        let own_options = of_each.iter().map(|policy| options(Some(policy)));
         let mut arguments = Self {
             by_table: keys.copy()?,
             outs: outs.unwrap_or_default(),
-            options: options(of_all)?,
-            own_options: own_options.collect::<PyResult<_>>()?,
+            options,
             offsets: Vec::new(),
         };
         if let Some(offsets) = offsets {
@@ -100,7 +116,7 @@ impl<'py> Arguments<'py> {
             target,
             keys,
             out: self.outs.get(at).and_then(Option::as_ref),
-            options: self.own_options.get(at).unwrap_or(&self.options),
+            options: self.options.at(at),
             offsets: self.offsets.get(at).and_then(Option::as_deref),
         })
     }
@@ -139,36 +155,34 @@ pub fn pull_many<'py>(
     offsets: Option<Vec<Option<Any<'py>>>>,
 ) -> PyResult<Any<'py>> {
     let py = link.py();
-    let arguments = Arguments::new(keys, outs, missing, deadline, offsets)?;
+    let options = Options::new(py, missing.as_ref(), deadline)?;
     let live = match deadline {
         Some(_) => link.get().live_at_once(py)?,
         None => link.get().live(py)?,
     };
-    let admitted = ask(link, &live, arguments.options.deadline, arguments.tables())?;
-    let admitted = admitted.map_err(|own| own.of(keys).exception(py))?;
-    if pull_open(py, (link.get(), &live), &arguments)? {
-        admitted.ended(live.own(py)?.gate(), false);
-        return Ok(arguments.by_table.into_any());
+    let admitted = ask(link, &live, Asked::ByTable(keys), &|at| options.at(at))?;
+    let admitted = admitted.map_err(|own| own.raise(py))?;
+    let arguments = Arguments::new(keys, outs, options, offsets)?;
+    let pulled = pull_open(py, (link.get(), &live), &arguments);
+    if !matches!(pulled, Ok(false)) {
+        admitted.ended(live.own(py)?.gate(), pulled.is_err());
+        return pulled.map(|_| arguments.by_table.into_any());
     }
     let job = begin(link, live, arguments.tables(), admitted, arguments.form())?;
     job.wait(py, None).inspect_err(|_| job.cancel())?;
     job.take(py)
 }
 
+/// [`gate::ask`] for the client of `live`.
 #[inline(always)]
-fn ask<'a, 'py: 'a>(
-    link: &Bound<'py, Link>,
+pub fn ask<'o>(
+    link: &Bound<'_, Link>,
     live: &Arc<Live>,
-    deadline: Option<Duration>,
-    wanted: impl ExactSizeIterator<Item = Wanted<'a, 'py>>,
+    asked: Asked<'_, '_>,
+    options: &dyn Fn(usize) -> &'o PullOptions,
 ) -> PyResult<Decision> {
-    let tables = wanted.map(|own| (own.target, own.keys, own.options));
-    gate::ask(
-        link.get(),
-        (live, live.own(link.py())?.gate()),
-        deadline,
-        tables,
-    )
+    let gate = live.own(link.py())?.gate();
+    gate::ask(link.get(), (live, gate), asked, options)
 }
 
 /// One table's pull on the caller's thread.
@@ -186,7 +200,7 @@ fn pull_open(
     (link, live): (&Link, &Arc<Live>),
     arguments: &Arguments<'_>,
 ) -> PyResult<bool> {
-    let has_deadline = arguments.options.deadline.is_some();
+    let has_deadline = arguments.options.of_all.deadline.is_some();
     let is_name = |own: &Wanted<'_, '_>| own.target.is_instance_of::<PyString>();
     let is_outdated =
         |own: &Wanted<'_, '_>, error: &PyErr| is_name(own) && errors::is_bad_argument(py, error);
@@ -299,9 +313,14 @@ pub fn begin_pulls<'py>(
     deadline: Option<f64>,
     offsets: Option<Vec<Option<Any<'py>>>>,
 ) -> PyResult<Job> {
-    let arguments = Arguments::new(keys, outs, missing, deadline, offsets)?;
-    let (deadline, form) = (arguments.options.deadline, arguments.form());
-    ask_and_begin(link, || arguments.tables(), deadline, form)
+    let options = Options::new(link.py(), missing.as_ref(), deadline)?;
+    let live = link.get().live_at_once(link.py())?;
+    let admitted = match ask(link, &live, Asked::ByTable(keys), &|at| options.at(at))? {
+        Ok(admitted) => admitted,
+        Err(refusal) => return Ok(Job::refused(refusal)),
+    };
+    let arguments = Arguments::new(keys, outs, options, offsets)?;
+    begin(link, live, arguments.tables(), admitted, arguments.form())
 }
 
 /// What a job's result is.
@@ -313,23 +332,8 @@ pub enum Form {
     Alone { with_status: bool },
 }
 
-/// Begins a background pull, unless the gate refuses it.
-#[inline(always)]
-pub fn ask_and_begin<'a, 'py: 'a, W: ExactSizeIterator<Item = Wanted<'a, 'py>>>(
-    link: &Bound<'py, Link>,
-    wanted: impl Fn() -> W,
-    deadline: Option<Duration>,
-    form: Form,
-) -> PyResult<Job> {
-    let live = link.get().live_at_once(link.py())?;
-    match (ask(link, &live, deadline, wanted())?, form) {
-        (Ok(admitted), form) => begin(link, live, wanted(), admitted, form),
-        (Err(own), Form::ByTable(tables)) => Ok(Job::refused(own.of(tables.bind(link.py())))),
-        (Err(own), Form::Alone { .. }) => Ok(Job::refused(own)),
-    }
-}
-
-fn begin<'a, 'py: 'a>(
+/// Begins a background pull.
+pub fn begin<'a, 'py: 'a>(
     link: &Bound<'py, Link>,
     live: Arc<Live>,
     wanted: impl ExactSizeIterator<Item = Wanted<'a, 'py>>,

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use mneme_admin::import::elements;
 use mneme_admin::reports::Settings;
 use mneme_client::{
-    ClientError, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Refusal, Status,
-    TableId, Values, blocking,
+    ClientError, Missing, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Refusal,
+    Status, TableId, Values, blocking,
 };
 use mneme_host::sync::lock;
 use mneme_proto::schema::{KeyType, TableKind};
@@ -21,7 +21,7 @@ use crate::arrays::{Plain, Shape, status_array};
 use crate::callbacks;
 use crate::errors;
 use crate::files::{from_json, json};
-use crate::gate;
+use crate::gate::{self, Asked};
 use crate::jobs::Job;
 use crate::key_reader::{self, read_key};
 use crate::keys::Keys;
@@ -140,6 +140,22 @@ impl Table {
         let found = lock(&self.opened);
         let own = found.as_ref().filter(|own| Arc::ptr_eq(&own.live, live));
         own.cloned()
+    }
+
+    /// The options of one of its pulls. One that may create rows outdates prefetched ones.
+    #[inline(always)]
+    fn options(
+        &self,
+        py: Python<'_>,
+        missing: Option<&str>,
+        deadline: Option<f64>,
+    ) -> PyResult<PullOptions> {
+        let options = pull_options(py, missing, deadline)?;
+        if options.missing == Missing::Init {
+            let pull = ([self.name()], [missing]);
+            callbacks::call(py, "mneme.writes", "note_policies", pull)?;
+        }
+        Ok(options)
     }
 
     /// The id of its table, if this process or its parent has opened that.
@@ -450,13 +466,13 @@ impl Table {
         }
         let opened = this.get().opened(py)?;
         let table = opened.table(py)?;
-        let options = pull_options(py, missing, deadline)?;
+        let options = this.get().options(py, missing, deadline)?;
         let mut admitted = None;
         if let Some(gate) = table.as_async().gate() {
-            let call = once((this.clone().into_any(), keys.clone(), &options));
+            let asked = Asked::Alone(this.as_any(), keys);
             let link = this.get().link.get();
-            let decision = gate::ask(link, (&opened.live, gate), options.deadline, call)?;
-            admitted = Some((gate, decision.map_err(|own| own.exception(py))?));
+            let decision = gate::ask(link, (&opened.live, gate), asked, &|_| &options)?;
+            admitted = Some((gate, decision.map_err(|own| own.raise(py))?));
         }
         let mut buffers = BUFFERS.take();
         let shape = buffers.keys.read(keys, opened.key_type)?;
@@ -472,10 +488,10 @@ impl Table {
             let pulled = detached(py, || keys.pull_f32(table, numbers, &options))?;
             pulled.map(|found| *statuses = found)
         };
-        done.map_err(|error| this.get().error(py, &error))?;
         if let Some((gate, call)) = admitted {
-            call.ended(gate, false);
+            call.ended(gate, done.is_err());
         }
+        done.map_err(|error| this.get().error(py, &error))?;
         let rows = rows.into_array();
         let made_up = default.is_some() || default_rows.is_some();
         let status = if return_status || made_up {
@@ -511,7 +527,7 @@ impl Table {
         deadline: Option<f64>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let opened = self.opened(py)?;
-        let options = pull_options(py, missing, deadline)?;
+        let options = self.options(py, missing, deadline)?;
         self.pull_bytes(&opened, keys, opened.rows.row_bytes, &options)
     }
 
@@ -528,7 +544,7 @@ impl Table {
         let py = keys.py();
         let opened = self.opened(py)?;
         let table = opened.table(py)?;
-        let options = pull_options(py, missing, deadline)?;
+        let options = self.options(py, missing, deadline)?;
         let mut copied = Keys::NONE;
         copied.read(keys, KeyType::U64)?;
         let Some(buffer) = registration.device_buffer() else {
@@ -638,19 +654,23 @@ impl Table {
         with_status: bool,
     ) -> PyResult<Job> {
         let py = this.py();
-        let options = pull_options(py, missing, deadline)?;
-        let wanted = || {
-            once(Wanted {
-                target: this.clone().into_any(),
-                keys: keys.clone(),
-                out: out.as_ref(),
-                options: &options,
-                offsets: None,
-            })
+        let options = this.get().options(py, missing, deadline)?;
+        let link = this.get().link.bind(py);
+        let live = link.get().live_at_once(py)?;
+        let asked = Asked::Alone(this.as_any(), &keys);
+        let admitted = match pulls::ask(link, &live, asked, &|_| &options)? {
+            Ok(admitted) => admitted,
+            Err(refusal) => return Ok(Job::refused(refusal)),
+        };
+        let wanted = Wanted {
+            target: this.clone().into_any(),
+            keys: keys.clone(),
+            out: out.as_ref(),
+            options: &options,
+            offsets: None,
         };
         let form = Form::Alone { with_status };
-        let link = this.get().link.bind(py);
-        pulls::ask_and_begin(link, wanted, options.deadline, form)
+        pulls::begin(link, live, once(wanted), admitted, form)
     }
 
     /// The last reset that the client has heard of, and its own last one. It does no I/O.

@@ -16,14 +16,14 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
+pub use self::program::Delivered;
 pub(crate) use self::program::Program;
 pub(crate) use self::refusals::Refusals;
 use crate::lateness::{SIZES, size_class};
 use crate::limits::{
     ANSWERS_PER_MISS, BUSY_WITH, HOPELESS_WEIGHT, LONE_CALL_STEPS, MARGIN_ANSWERS, MARGIN_MAX,
-    MARGIN_WHOLE_MAX, OVERLOAD_OWED, OVERLOAD_PROBED_AFTER, OVERLOAD_WATCHED,
-    PROGRAM_STEP_GROWTH_MAX, PULL_REVIEWED_EVERY, SHED_PERIOD, STEP_FADES_IN, WEIGHT_BYTES,
-    WEIGHT_PER_PERIOD,
+    MARGIN_WHOLE_MAX, OVERLOAD_OWED, OVERLOAD_PROBED_AFTER, OVERLOAD_WATCHED, PULL_REVIEWED_EVERY,
+    SHED_PERIOD, STEP_FADES_IN, WEIGHT_BYTES, WEIGHT_PER_PERIOD,
 };
 use crate::router::NodeRoute;
 
@@ -41,8 +41,6 @@ pub(crate) struct Demand {
     pub(crate) within: Duration,
     /// See [`Timeouts::is_shortened`].
     is_shortened: bool,
-    /// Whether the [`Program`] is behind itself. See [`Load::needs_ns`].
-    is_program_late: bool,
 }
 
 /// The timeouts that a client's calls have had: a bit for each half of a power of two.
@@ -141,8 +139,6 @@ pub(crate) struct Load {
     bytes_in_flight: AtomicU64,
     /// For each size of call, the mean *step*: the time that each call in flight adds to it.
     steps_ns: [AtomicU64; SIZES],
-    /// The steps when shedding last began.
-    first_steps_ns: [AtomicU64; SIZES],
 }
 
 impl Load {
@@ -170,18 +166,9 @@ impl Load {
     }
 
     /// The time that a call is expected to take, and that time with the margin.
-    ///
-    /// In a program that is behind, calls also wait for its refusals. If the step followed that,
-    /// ever fewer calls would be admitted, and ever more would be refused.
     #[inline]
     fn needs_ns(&self, demand: Demand, ahead: u64) -> [u64; 2] {
-        let size = size_class(demand.bytes);
-        let mut step = self.steps_ns[size].load(Relaxed);
-        if demand.is_program_late
-            && let first @ 1.. = self.first_steps_ns[size].load(Relaxed)
-        {
-            step = step.min(first * PROGRAM_STEP_GROWTH_MAX);
-        }
+        let step = self.steps_ns[size_class(demand.bytes)].load(Relaxed);
         let has_full_margin = demand.is_shortened || self.is_busy();
         let most = [MARGIN_WHOLE_MAX, MARGIN_MAX][usize::from(has_full_margin)];
         let (usual, margin) = (step * (ahead + LONE_CALL_STEPS), self.margin.load(Relaxed));
@@ -301,9 +288,6 @@ impl Load {
             // An overload that returns at once keeps its margin.
             (self.watched_until_ns).fetch_max(until_ns + ns(OVERLOAD_WATCHED), Relaxed);
             self.owed.store(0, Relaxed);
-            for (first, step) in self.first_steps_ns.iter().zip(&self.steps_ns) {
-                first.store(step.load(Relaxed), Relaxed);
-            }
         }
         begins
     }
@@ -397,7 +381,6 @@ impl Overloads {
             bytes,
             within,
             is_shortened: self.timeouts.is_shortened(within),
-            is_program_late: self.program.may_be_watched(),
         }
     }
 

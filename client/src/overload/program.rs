@@ -11,7 +11,19 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::{Demand, Ended, InFlight, Load, Timeouts, lasts, ns};
-use crate::limits::PROGRAM_PAUSE_MIN;
+use crate::limits::{PROGRAM_PAUSE_MIN, PROGRAM_SLEEP, WEIGHT_BYTES};
+
+/// What the caller of a binding has got.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Delivered {
+    /// Its rows, which may be late.
+    Rows,
+    /// The error of a call that has spent its time in a queue of the binding.
+    QueueError,
+    /// Any other error.
+    Error,
+}
 
 /// The calls of one client, from their beginning until the caller has their results.
 #[derive(Debug, Default)]
@@ -23,6 +35,8 @@ pub(crate) struct Program {
     /// When a call last began or ended, and the sum of all long times in which none did.
     active_ns: AtomicU64,
     paused_ns: AtomicU64,
+    /// The size of the latest small call that was counted in an overload, or 0.
+    small_bytes: AtomicU64,
 }
 
 impl Program {
@@ -41,6 +55,30 @@ impl Program {
     pub(crate) fn is_full(&self, now_ns: u64, demand: Demand) -> bool {
         self.note_activity(now_ns);
         self.load.is_full(now_ns, demand)
+    }
+
+    /// A size by which a call can be refused without counting its keys. A larger call takes longer,
+    /// and a smaller one about as long, because small calls spend their time waiting for others.
+    pub(crate) fn small_bytes(&self) -> Option<u64> {
+        Some(self.small_bytes.load(Relaxed)).filter(|bytes| *bytes > 0)
+    }
+
+    /// Records the size of a call for [`Program::small_bytes`].
+    pub(crate) fn counted(&self, bytes: u64) {
+        if bytes < WEIGHT_BYTES {
+            self.small_bytes.store(bytes, Relaxed);
+        }
+    }
+
+    /// For how long a thread should sleep before it raises a refusal. `None` if the program's queue
+    /// does not shorten its timeouts, since that queue would then grow without end.
+    ///
+    /// A call with most of its time lacks only room, so its thread is one too many. It would go on
+    /// to refuse each request as it arrives, and hold the interpreter while rows wait for it.
+    pub(crate) fn sleep_after_refusal(&self, demand: Demand) -> Option<Duration> {
+        let half = (demand.within / 2).min(*PROGRAM_SLEEP.end());
+        let sleeps = !demand.is_shortened && PROGRAM_SLEEP.contains(&half);
+        (self.timeouts.are_remainders()).then_some(half * u32::from(sleeps))
     }
 
     pub(crate) fn enter(&self, demand: Demand) -> InFlight {
@@ -62,13 +100,15 @@ impl Program {
         &self,
         call: Option<InFlight>,
         [took, within]: [Duration; 2],
-        has_failed: bool,
+        result: Delivered,
         now_ns: impl FnOnce() -> u64,
     ) {
         self.timeouts.add(within);
         if let Some(call) = call {
             self.ended(now_ns(), &call, took, within);
-        } else if took > within && (has_failed || self.timeouts.are_remainders()) {
+        } else if took > within
+            && (result == Delivered::QueueError || self.timeouts.are_remainders())
+        {
             self.load.watch(now_ns(), took);
             self.follow_watch();
         }

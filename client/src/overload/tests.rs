@@ -103,7 +103,6 @@ impl Scene<'_> {
                 bytes,
                 within,
                 is_shortened: timeouts.is_shortened(within),
-                is_program_late: false,
             };
             if within.is_zero() || load.is_full(now, demand) {
                 outcomes[at].refused += 1;
@@ -257,7 +256,6 @@ const HURRIED: Demand = Demand {
     bytes: 1000,
     within: Duration::from_millis(4),
     is_shortened: false,
-    is_program_late: false,
 };
 
 /// Sends so many calls at once, and returns them as they are after `took_ms`.
@@ -421,7 +419,7 @@ fn deliver(
         program.delivered(
             call,
             [Duration::from_millis(took_ms), within],
-            false,
+            Delivered::Rows,
             || *now_ns,
         );
     }
@@ -451,24 +449,51 @@ fn a_program_is_shed_neither_for_its_pauses_nor_with_constant_timeouts() {
 }
 
 #[test]
-fn a_program_that_its_refusals_slow_down_keeps_its_threads_busy() {
+fn a_program_that_slows_down_while_it_sheds_admits_no_call_that_would_be_late() {
     let now_ns = &mut { START };
     let program = program_with(REMAINDERS_MS, now_ns);
     (0..3).for_each(|_| deliver(&program, now_ns, 64, [5, 4], false));
-    (0..100).for_each(|_| deliver(&program, now_ns, 2, [15, 4], false));
+    (0..20).for_each(|_| deliver(&program, now_ns, 64, [40, 20], false));
     let within = Duration::from_millis(20);
-    let whole = Demand {
-        within,
-        is_program_late: true,
-        ..HURRIED
+    let whole = Demand { within, ..HURRIED };
+    let mut busy = Vec::from_iter((0..4).map(|_| program.enter(whole)));
+    assert!(!program.is_full(*now_ns, whole));
+    busy.extend((4..32).map(|_| program.enter(whole)));
+    assert!(program.is_full(*now_ns, whole));
+}
+
+#[test]
+fn only_a_refused_call_with_most_of_its_remaining_time_makes_its_thread_sleep() {
+    let sleep_us = |timeouts_ms, within_us, is_shortened| {
+        let demand = Demand {
+            within: Duration::from_micros(within_us),
+            is_shortened,
+            ..HURRIED
+        };
+        let sleep = program_with(timeouts_ms, &mut { START }).sleep_after_refusal(demand);
+        sleep.map(|own| own.as_micros())
     };
-    let _busy = Vec::from_iter((0..32).map(|_| program.enter(whole)));
-    assert!(program.is_full(*now_ns, HURRIED) && !program.is_full(*now_ns, whole));
+    assert_eq!(sleep_us(REMAINDERS_MS, 16_000, false), Some(8000));
+    assert_eq!(sleep_us(REMAINDERS_MS, 5_000_000, false), Some(10_000));
+    assert_eq!(sleep_us(REMAINDERS_MS, 5000, true), Some(0));
+    assert_eq!(sleep_us(REMAINDERS_MS, 10, false), Some(0));
+    assert_eq!(sleep_us(&[20], 20_000, false), None);
+}
+
+#[test]
+fn a_large_call_is_never_the_size_by_which_others_are_refused() {
+    let program = Program::default();
+    program.counted(WEIGHT_BYTES);
+    assert_eq!(program.small_bytes(), None);
+    program.counted(SMALL.bytes);
+    program.counted(WEIGHT_BYTES);
+    assert_eq!(program.small_bytes(), Some(SMALL.bytes));
 }
 
 #[test]
 fn calls_that_fail_in_a_programs_queue_count_also_with_constant_timeouts() {
     let program = Program::default();
-    program.delivered(None, [2 * HURRIED.within, HURRIED.within], true, || START);
+    let times = [2 * HURRIED.within, HURRIED.within];
+    program.delivered(None, times, Delivered::QueueError, || START);
     assert!(program.watched_at(|| START).is_some());
 }

@@ -16,7 +16,7 @@ use crate::clock::now_ns;
 use crate::cluster::ClusterLinks;
 use crate::error::ClientError;
 use crate::options::{Keys, PullOptions};
-use crate::overload::{Demand, InFlight, Refusals};
+use crate::overload::{Delivered, Demand, InFlight, Refusals};
 use crate::router::NodeRoute;
 
 thread_local!(static REFUSALS: Cell<Refusals> = const { Cell::new(Refusals::NONE) });
@@ -27,8 +27,8 @@ type Asked<'a, K> = (&'a Table, K, &'a PullOptions);
 /// The keys of one table, which a binding need not have read yet.
 #[doc(hidden)]
 pub trait AskedKeys: Copy {
-    /// Their number.
-    fn count(self) -> usize;
+    /// Their number, if that is known without reading them.
+    fn count(self) -> Option<usize>;
 
     /// Gives them to `find`. `None` if they cannot be read.
     fn search<T>(self, find: impl FnOnce(Keys<'_>) -> Option<T>) -> Option<T>;
@@ -36,8 +36,8 @@ pub trait AskedKeys: Copy {
 
 impl AskedKeys for Keys<'_> {
     #[inline(always)]
-    fn count(self) -> usize {
-        self.len()
+    fn count(self) -> Option<usize> {
+        Some(self.len())
     }
 
     #[inline(always)]
@@ -51,10 +51,12 @@ impl AskedKeys for Keys<'_> {
 #[derive(Debug, Clone)]
 pub struct Refused {
     pub(crate) node: Arc<str>,
+    /// For how long a blocking call of a [`Gate`] should sleep before it fails.
+    pub sleep: Duration,
 }
 
 impl From<Refused> for ClientError {
-    fn from(Refused { node }: Refused) -> Self {
+    fn from(Refused { node, .. }: Refused) -> Self {
         Self::Overloaded { node }
     }
 }
@@ -99,32 +101,54 @@ impl Gate<'_> {
         self,
         pulls: impl Iterator<Item = Asked<'a, K>> + Clone,
     ) -> Result<Option<InFlight>, Refused> {
-        let program = &self.0.overloads.program;
-        let Some(now_ns) = program.watched_at(now_ns) else {
-            return admit_keys(pulls).map(|()| None);
-        };
-        let refusals = REFUSALS.take();
-        let Some(demand) = demand_of(self.0, pulls.clone()) else {
+        let (overloads, program) = (&self.0.overloads, &self.0.overloads.program);
+        let (refusals, now_ns) = (REFUSALS.take(), now_ns());
+        let is_watched = program.watched_at(|| now_ns).is_some();
+        let may_refuse = overloads.sheds_at(|| now_ns).is_some() || is_watched;
+        let Some(within) = timeout_of(self.0, pulls.clone()).filter(|_| may_refuse) else {
             return Ok(None);
         };
-        let is_behind = program.is_full(now_ns, demand);
-        decide(self.0, pulls, (now_ns, demand, is_behind), refusals)?;
-        Ok(Some(program.enter(demand)))
+        let ask = |bytes| {
+            let demand = overloads.demand(bytes, within);
+            let is_behind = is_watched && program.is_full(now_ns, demand);
+            let Err(mut refused) = decide(self.0, pulls.clone(), now_ns, demand, is_behind) else {
+                return Ok(demand);
+            };
+            match program.sleep_after_refusal(demand) {
+                Some(sleep) => refused.sleep = sleep,
+                None => let_others_run(refusals, now_ns, within),
+            }
+            Err(refused)
+        };
+        // To count the keys of many tables would cost more than all the rest of a refusal.
+        if let Some(bytes) = program.small_bytes()
+            && pulls.clone().nth(1).is_some()
+        {
+            ask(bytes)?;
+        }
+        let Some(bytes) = bytes_of(pulls.clone()) else {
+            return Ok(None);
+        };
+        program.counted(bytes);
+        let demand = ask(bytes)?;
+        Ok(is_watched.then(|| program.enter(demand)))
     }
 
-    /// Records that the caller has its result, `took` after the call's beginning. A call that has
-    /// failed is recorded only if it has spent its time in a queue of the binding.
+    /// Records that the caller has its result, `took` after the call's beginning.
     #[inline]
     pub fn delivered(
         self,
         call: Option<InFlight>,
         took: Duration,
         deadline: Option<Duration>,
-        has_failed: bool,
+        result: Delivered,
     ) {
-        if self.0.sheds_load {
-            let within = deadline.unwrap_or(self.0.config.deadline);
-            (self.0.overloads.program).delivered(call, [took, within], has_failed, now_ns);
+        let overloads = &self.0.overloads;
+        let within = deadline.unwrap_or(self.0.config.deadline);
+        // Otherwise a silent node could have the calls to all others refused.
+        let is_overload = || overloads.may_shed() && took > within;
+        if self.0.sheds_load && (result != Delivered::Error || is_overload()) {
+            (overloads.program).delivered(call, [took, within], result, now_ns);
         }
     }
 }
@@ -147,21 +171,24 @@ fn admit_keys<'a, K: AskedKeys>(
     let refusals = REFUSALS.take();
     if let Some(cluster) = pulls.clone().next().map(|(first, ..)| first.cluster())
         && let Some(now_ns) = cluster.overloads.sheds_at(now_ns)
-        && let Some(demand) = demand_of(cluster, pulls.clone())
+        && let Some(within) = timeout_of(cluster, pulls.clone())
+        && let Some(bytes) = bytes_of(pulls.clone())
     {
-        return decide(cluster, pulls, (now_ns, demand, false), refusals);
+        let demand = cluster.overloads.demand(bytes, within);
+        return decide(cluster, pulls, now_ns, demand, false)
+            .inspect_err(|_| let_others_run(refusals, now_ns, within));
     }
     Ok(())
 }
 
 /// `None` for a call that is never refused.
 #[inline(always)]
-fn demand_of<'a, K: AskedKeys>(
+fn timeout_of<'a, K>(
     cluster: &ClusterLinks,
     pulls: impl Iterator<Item = Asked<'a, K>>,
-) -> Option<Demand> {
-    let (mut bytes, mut within, mut known) = (0, Duration::MAX, std::ptr::null());
-    for (table, keys, options) in pulls {
+) -> Option<Duration> {
+    let (mut within, mut known) = (Duration::MAX, std::ptr::null());
+    for (table, _, options) in pulls {
         // The tables of a call usually share their options.
         if std::mem::replace(&mut known, options) != options {
             within = within.min(options.deadline.unwrap_or(cluster.config.deadline));
@@ -173,9 +200,14 @@ fn demand_of<'a, K: AskedKeys>(
         {
             return None;
         }
-        bytes += puller.bytes_of(keys.count());
     }
-    Some(cluster.overloads.demand(bytes, within))
+    Some(within)
+}
+
+#[inline(always)]
+fn bytes_of<'a>(pulls: impl Iterator<Item = Asked<'a, impl AskedKeys>>) -> Option<u64> {
+    let each = pulls.map(|(table, keys, _)| Some(table.puller().bytes_of(keys.count()?)));
+    each.sum()
 }
 
 /// With `is_behind`, the program has no room for the call, whichever node it needs,
@@ -184,8 +216,9 @@ fn demand_of<'a, K: AskedKeys>(
 fn decide<'a, K: AskedKeys>(
     cluster: &ClusterLinks,
     pulls: impl Iterator<Item = Asked<'a, K>> + Clone,
-    (now_ns, demand, is_behind): (u64, Demand, bool),
-    refusals: Refusals,
+    now_ns: u64,
+    demand: Demand,
+    is_behind: bool,
 ) -> Result<(), Refused> {
     let shedding = cluster.overloads.shedding.load();
     let is_full = |node: &Arc<NodeRoute>| {
@@ -200,24 +233,31 @@ fn decide<'a, K: AskedKeys>(
     let Some(node) = pulls.clone().find_map(|own| full_node(own, &is_full)) else {
         return Ok(());
     };
-    let counts = (pulls.clone()).map(|(table, keys, _)| (&table.puller().counts, keys.count()));
+    let counts = (pulls.clone()).map(|(table, ..)| (&table.puller().counts, 0));
     (cluster.joint_counts).count(counts.clone(), None, [false, true]);
     cluster.calls.log_quick("pull", || CallEvent {
         table: (counts.clone().take(1).map(|(own, _)| &*own.name)).collect(),
         tables: counts.clone().count(),
-        keys: counts.clone().map(|(_, keys)| keys).sum(),
+        keys: pulls.filter_map(|(_, keys, _)| keys.count()).sum(),
         error: Some("Overloaded".into()),
         node: Some((cluster.nodes.to(&node), Duration::ZERO)),
         ..CallEvent::default()
     });
-    let (mut refusals, yields) = refusals.after(now_ns, demand.within);
+    Err(Refused {
+        node: Arc::clone(&node.name),
+        sleep: Duration::ZERO,
+    })
+}
+
+/// Adds a refusal to those of this thread, which yields its core now and then.
+#[inline(always)]
+fn let_others_run(before: Refusals, now_ns: u64, within: Duration) {
+    let (mut refusals, yields) = before.after(now_ns, within);
     if yields {
         std::thread::yield_now();
         refusals.last_ns = crate::clock::now_ns();
     }
     REFUSALS.set(refusals);
-    let node = Arc::clone(&node.name);
-    Err(Refused { node })
 }
 
 /// A full node that a table's pull cannot do without.
@@ -234,7 +274,7 @@ fn full_node(
     }
     let is_full = |at: &u32| is_full(&routes.nodes[*at as usize]);
     let mut nodes = 0..routes.nodes.len() as u32;
-    if keys.count() > nodes.len() && !nodes.any(|at| is_full(&at)) {
+    if keys.count()? > nodes.len() && !nodes.any(|at| is_full(&at)) {
         return None;
     }
     let needed_node = |key: u64| {

@@ -291,7 +291,7 @@ impl Table {
     }
 
     /// The tracing span of a pull. Its fields are computed only if a subscriber wants it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn pull_span(&self, keys: &[u64]) -> Span {
         tracing::debug_span!("pull", table = self.spec().name, keys = keys.len())
     }

@@ -82,14 +82,12 @@ class BagGradients:
 class Batch:
     @property
     def is_in_place(self) -> bool: ...
-    def backward(
-        self, gradients: list[Any]
-    ) -> tuple[list[tuple[Array, Any, bool] | None], list[Array | None]]: ...
+    def backward(self, gradients: list[Any]) -> list[tuple[Array, Any, bool] | None]: ...
 
 def look_up(
     tables: Sequence[Any],
     features: Sequence[Any],
-    weights: Sequence[tuple[Array, bool] | None],
+    weights: Sequence[Array | None],
     outs: Sequence[Any],
     pulled: Sequence[Array] | None,
     at_nodes: bool = False,

@@ -46,24 +46,6 @@ def _finish_pull(
     return (result, status) if return_status else result
 
 
-@functools.cache
-def note_initializing_pulls() -> None:
-    """Makes the native pulls tell `writes` of `missing="init"`. That costs them a call of Python,
-    so it is done only once `mneme.torch` has a table in which such a pull can create rows."""
-
-    def noting(pull: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(pull)
-        def noted(self: Table, keys: Any, *arguments: Any, **options: Any) -> Any:
-            policies = *arguments[:2], options.get("missing")
-            writes.note_policies([self] * len(policies), policies)
-            return pull(self, keys, *arguments, **options)
-
-        return noted
-
-    for name in "pull", "pull_raw", "begin_pull":
-        setattr(Table, name, noting(getattr(Table, name)))
-
-
 def checked_table(given: object) -> Table:
     """Returns an argument that is a `Table`, and raises `TypeError` for any other."""
     if not isinstance(given, Table):

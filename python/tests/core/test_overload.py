@@ -191,6 +191,23 @@ def test_a_refused_call_has_no_latency(client, tables):
     assert pulls["calls"] == sum(count for _, count in pulls["latencies_ns"]) + 1
 
 
+def test_a_refusal_reads_only_the_keys_of_one_table(client, tables):
+    """To touch those of all tables took longer than all the rest of it."""
+    keys = dict.fromkeys(tables, (1,))
+    unreadable = {**keys, tables[1]: object(), tables[2]: object()}
+
+    def is_refused(keys):
+        with pytest.raises((mneme.DeadlineError, TypeError)) as raised:
+            client.pull_many(keys, deadline=HOPELESS)
+        return "is overloaded" in str(raised.value)
+
+    def are_both_refused():
+        refusal(lambda deadline: client.pull_many(keys, deadline=deadline))
+        return is_refused(keys) and is_refused(unreadable)
+
+    assert any(are_both_refused() for _ in range(20))
+
+
 def test_the_gate_reads_no_keys_that_can_be_read_only_once(tables):
     class Once:
         reads = 0

@@ -150,13 +150,13 @@ def _may_combine_there(
     return is_trained and is_f32 and not prefetches.pools_at_nodes(features, at_nodes)
 
 
-def _for_rust(given: Any) -> tuple[Any, bool] | None:
-    """A feature's weights as Rust takes them. The flag says that they need no gradient."""
+def _for_rust(given: Any) -> Any:
+    """A feature's weights as Rust takes them."""
     if given is None:
         return None
     weights = given if isinstance(given, torch.Tensor) else torch.as_tensor(given, device="cpu")
     weights = weights.detach().to("cpu", torch.float32).contiguous().view(-1)
-    return shared_array(in_memory(weights)), False
+    return shared_array(in_memory(weights))
 
 
 def _has_learned_weights(feature: Feature) -> bool:
@@ -266,7 +266,7 @@ class _Node:
         for at, own in enumerate(gradients):
             if own is not None:
                 matrices[at] = in_memory(own if own.ndim == 2 else own.reshape(-1, own.shape[-1]))
-        return [own and SparseRows(*own) for own in self.batch.backward(matrices)[0]]
+        return [own and SparseRows(*own) for own in self.batch.backward(matrices)]
 
     def _arriving(self, gradients: list[Any], like: torch.Tensor) -> list[Any]:
         """The sums of each table, which are made when the gradients have come from the GPU."""

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from mneme import _mneme, arrays, writes
-from mneme.table import Table, checked_table, note_initializing_pulls
+from mneme.table import Table, checked_table
 from mneme.torch.gradients import Gradient, Keys, Part
 from mneme.torch.pushes import new_tuple, unfinished
 from mneme.torch.tensors import to_host
@@ -184,8 +184,6 @@ class Source:
         self.name: str = self.table.name
         self.short_name = self.table._short_name
         writes.follow(self.short_name, self)
-        if self.gets_rows:
-            note_initializing_pulls()
         self.handle = str(next(_handles))
         by_handle[self.handle] = self
 
