@@ -21,7 +21,7 @@ use crate::options::PushOptions;
 /// cache_bytes = 0                  # memory for hot rows of sealed tables, such as "1GiB"
 /// max_staleness = "0s"             # or 1s to 30s: any copy may answer for mutable rows
 /// slow_after = "100ms"             # a pull or push that takes longer is logged
-/// shed_load = true                 # in an overload, pulls that would be late fail at once
+/// shed_load = true                 # in an overload, pulls that would be late fail early
 /// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -37,7 +37,7 @@ pub struct ClientSettings {
     /// A pull or push that takes this long leaves an event of the level INFO and the target
     /// `mneme::calls`, as one that fails does. It also counts in [`crate::CallStats::slow_calls`].
     pub slow_after: Duration,
-    /// Whether a pull fails at once, as it would at its deadline, while calls are missing their
+    /// Whether a pull fails early, as it would at its deadline, while calls are missing their
     /// deadlines and all copies of its rows answer more slowly than it may wait. A silent node is
     /// always tried until the deadline, and pushes and partial pulls are never refused.
     pub shed_load: bool,

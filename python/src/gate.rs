@@ -111,8 +111,8 @@ pub fn ask<'o>(
     }))
 }
 
-/// A call passes if one of its tables is not open yet, or its keys cannot be counted. The client
-/// asks again about its nodes when it has the keys.
+/// A call passes if one of its tables is not open yet, or if the answer depends on keys that cannot
+/// be counted. The client asks again about its nodes when it has the keys.
 #[cold]
 fn ask_in_overload<'o>(
     link: &Link,

@@ -16,6 +16,7 @@ use mneme_proto::schema::{KeyType, TableKind};
 use numpy::{PyArrayDescr, PyUntypedArray};
 use pyo3::intern;
 use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
 
 use crate::arrays::{Plain, Shape, status_array};
 use crate::callbacks;
@@ -152,8 +153,9 @@ impl Table {
     ) -> PyResult<PullOptions> {
         let options = pull_options(py, missing, deadline)?;
         if options.missing == Missing::Init {
-            let pull = ([self.name()], [missing]);
-            callbacks::call(py, "mneme.writes", "note_policies", pull)?;
+            static NOTE: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+            let note = || NOTE.import(py, "mneme.writes", "note_initialized");
+            callbacks::run(py, || note()?.call1((self.name(),)))?;
         }
         Ok(options)
     }

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::{Demand, Ended, InFlight, Load, Timeouts, lasts, ns};
-use crate::limits::{PROGRAM_PAUSE_MIN, PROGRAM_SLEEP, WEIGHT_BYTES};
+use crate::limits::{PROGRAM_PAUSE_MIN, PROGRAM_SLEEP};
 
 /// What the caller of a binding has got.
 #[doc(hidden)]
@@ -35,8 +35,6 @@ pub(crate) struct Program {
     /// When a call last began or ended, and the sum of all long times in which none did.
     active_ns: AtomicU64,
     paused_ns: AtomicU64,
-    /// The size of the latest small call that was counted in an overload, or 0.
-    small_bytes: AtomicU64,
 }
 
 impl Program {
@@ -57,24 +55,12 @@ impl Program {
         self.load.is_full(now_ns, demand)
     }
 
-    /// A size by which a call can be refused without counting its keys. A larger call takes longer,
-    /// and a smaller one about as long, because small calls spend their time waiting for others.
-    pub(crate) fn small_bytes(&self) -> Option<u64> {
-        Some(self.small_bytes.load(Relaxed)).filter(|bytes| *bytes > 0)
-    }
-
-    /// Records the size of a call for [`Program::small_bytes`].
-    pub(crate) fn counted(&self, bytes: u64) {
-        if bytes < WEIGHT_BYTES {
-            self.small_bytes.store(bytes, Relaxed);
-        }
-    }
-
     /// For how long a thread should sleep before it raises a refusal. `None` if the program's queue
     /// does not shorten its timeouts, since that queue would then grow without end.
     ///
-    /// A call with most of its time lacks only room, so its thread is one too many. It would go on
-    /// to refuse each request as it arrives, and hold the interpreter while rows wait for it.
+    /// A call that is refused with most of its time left shows that the program has more threads
+    /// than it can use. Such a thread would go on to refuse each request as it arrives, and hold
+    /// the interpreter while rows wait for it.
     pub(crate) fn sleep_after_refusal(&self, demand: Demand) -> Option<Duration> {
         let half = (demand.within / 2).min(*PROGRAM_SLEEP.end());
         let sleeps = !demand.is_shortened && PROGRAM_SLEEP.contains(&half);

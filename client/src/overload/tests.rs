@@ -481,16 +481,6 @@ fn only_a_refused_call_with_most_of_its_remaining_time_makes_its_thread_sleep() 
 }
 
 #[test]
-fn a_large_call_is_never_the_size_by_which_others_are_refused() {
-    let program = Program::default();
-    program.counted(WEIGHT_BYTES);
-    assert_eq!(program.small_bytes(), None);
-    program.counted(SMALL.bytes);
-    program.counted(WEIGHT_BYTES);
-    assert_eq!(program.small_bytes(), Some(SMALL.bytes));
-}
-
-#[test]
 fn calls_that_fail_in_a_programs_queue_count_also_with_constant_timeouts() {
     let program = Program::default();
     let times = [2 * HURRIED.within, HURRIED.within];

@@ -120,16 +120,14 @@ impl Gate<'_> {
             }
             Err(refused)
         };
-        // To count the keys of many tables would cost more than all the rest of a refusal.
-        if let Some(bytes) = program.small_bytes()
-            && pulls.clone().nth(1).is_some()
-        {
-            ask(bytes)?;
+        // To count the keys of many tables costs more than the rest of a refusal. That is needless
+        // if there is no room even for the smallest size of call.
+        if pulls.clone().nth(1).is_some() {
+            ask(0)?;
         }
         let Some(bytes) = bytes_of(pulls.clone()) else {
             return Ok(None);
         };
-        program.counted(bytes);
         let demand = ask(bytes)?;
         Ok(is_watched.then(|| program.enter(demand)))
     }
@@ -145,8 +143,9 @@ impl Gate<'_> {
     ) {
         let overloads = &self.0.overloads;
         let within = deadline.unwrap_or(self.0.config.deadline);
-        // Otherwise a silent node could have the calls to all others refused.
-        let is_overload = || overloads.may_shed() && took > within;
+        // The timeouts at a silent node must not have the calls to all others refused.
+        let is_overload =
+            || overloads.may_shed() && took > within && !self.0.nodes.is_any_silent(now_ns());
         if self.0.sheds_load && (result != Delivered::Error || is_overload()) {
             (overloads.program).delivered(call, [took, within], result, now_ns);
         }

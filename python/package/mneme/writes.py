@@ -51,8 +51,14 @@ def _forget(name: str) -> None:
 def note_policies(tables: Iterable[Any], policies: Iterable[object]) -> None:
     """A pull of these tables is about to begin, each with its argument `missing`."""
     for table, policy in zip(tables, policies):
-        if isinstance(policy, str) and policy == "init" and short_name(table) in counts:
-            initialized.add(short_name(table))
+        if isinstance(policy, str) and policy == "init":
+            note_initialized(table)
+
+
+def note_initialized(table: Any) -> None:
+    """A pull that may create rows of this table is about to begin."""
+    if counts and (name := short_name(table)) in counts:
+        initialized.add(name)
 
 
 def note(tables: Iterable[Any] | None = None) -> None:

@@ -11,8 +11,17 @@ import time
 import mneme
 import numpy as np
 import pytest
+from programs import freeze
 
 HOPELESS = 1e-6
+
+
+def error_of(call, *arguments, **options):
+    """Even a hopeless call has its rows, if they came while its thread waited for a core."""
+    try:
+        call(*arguments, **options)
+    except (mneme.DeadlineError, TypeError) as error:
+        return error
 
 
 def refusal(call, rounds=5000):
@@ -20,10 +29,8 @@ def refusal(call, rounds=5000):
     for _ in range(rounds):
         call(60)
         for _ in range(4):
-            with pytest.raises(mneme.DeadlineError) as raised:
-                call(HOPELESS)
-            if "is overloaded" in str(raised.value):
-                return raised.value
+            if "is overloaded" in str(error := error_of(call, HOPELESS)):
+                return error
     raise AssertionError("no call was refused")
 
 
@@ -147,6 +154,38 @@ def test_rows_that_are_taken_long_after_they_came_cause_no_refusal(tables):
                 assert "is overloaded" not in str(error)
 
 
+def test_timeouts_at_a_silent_node_have_no_call_to_another_refused(own_cluster):
+    async def is_near_refused():
+        calls = (far.pull_async([1], deadline=0.2) for _ in range(150))
+        silent, outcomes = asyncio.gather(*calls, return_exceptions=True), []
+        while not silent.done():
+            call = near.pull_async([1], deadline=0.1)
+            outcomes += await asyncio.gather(call, return_exceptions=True)
+        return any(isinstance(own, Exception) and "is overloaded" in str(own) for own in outcomes)
+
+    with mneme.connect(own_cluster.config, path="tcp") as client:
+        near = client.create_table("near", dim=1, shards=1)
+        node = own_cluster.start_node("second")
+        far = client.create_table("far", dim=1, shards=1)
+        assert far.where(1)["node"] == "second"
+        far.pull([1])
+        freeze(node)
+        try:
+            refusal(lambda deadline: near.pull([1], deadline=deadline))
+            give_remainders(near)
+            assert not any(asyncio.run(is_near_refused()) for _ in range(6))
+        finally:
+            node.kill()
+
+
+def test_a_refused_call_has_no_small_one_refused_for_its_size(client, name):
+    tables = [client.create_table(f"{name}-{at}", dim=64, shards=1) for at in range(2)]
+    large, small = (dict.fromkeys(tables, np.arange(keys)) for keys in (100, 1))
+    refusal(lambda deadline: client.pull_many(large, deadline=deadline))
+    # No call of this size was timed yet.
+    assert "is overloaded" not in str(error_of(client.pull_many, small, deadline=HOPELESS))
+
+
 def refused_call(table):
     """A background pull that was refused when it began."""
     calls = []
@@ -197,9 +236,7 @@ def test_a_refusal_reads_only_the_keys_of_one_table(client, tables):
     unreadable = {**keys, tables[1]: object(), tables[2]: object()}
 
     def is_refused(keys):
-        with pytest.raises((mneme.DeadlineError, TypeError)) as raised:
-            client.pull_many(keys, deadline=HOPELESS)
-        return "is overloaded" in str(raised.value)
+        return "is overloaded" in str(error_of(client.pull_many, keys, deadline=HOPELESS))
 
     def are_both_refused():
         refusal(lambda deadline: client.pull_many(keys, deadline=deadline))

@@ -234,6 +234,20 @@ def test_batched_gradients_of_weights_equal_those_of_torch(create, inputs):
     assert_close(found, jacobian(lambda own: local(*inputs, own), weights))
 
 
+def test_the_learned_weight_of_an_id_that_is_left_out_may_be_nan(create):
+    """A softmax over a history that has only padding gives such weights."""
+    rows, table = torch.randn(10, 4), create(kind="dense", rows=10)
+    options = {"freeze": False, "mode": "sum", "padding_idx": 3, "include_last_offset": True}
+    local = nn.EmbeddingBag.from_pretrained(rows.clone(), **options)
+    remote = mneme.torch.EmbeddingBag.from_pretrained(rows, table, **options)
+    ids, offsets = torch.tensor([1, 2, 3, 3, 5]), torch.tensor([0, 2, 4])
+    weights = [torch.tensor([1, 2, *[torch.nan] * 3], requires_grad=True) for _ in range(2)]
+    outputs = [local(ids[:4], offsets, weights[0][:4]), remote(ids, offsets, weights[1])]
+    step_both(local, remote, outputs)
+    assert_close(rows_of(table), local.weight.data, atol=1e-6, rtol=0)
+    assert_close(weights[1].grad, weights[0].grad)
+
+
 @pytest.mark.parametrize("shape", [(0, 3), (2, 0), (2, 3)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_an_attached_bag_trains_its_rows_and_learned_weights(attach, shape, dtype):

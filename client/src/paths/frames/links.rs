@@ -199,6 +199,10 @@ impl NodeLinks {
             .collect()
     }
 
+    pub(crate) fn is_any_silent(&self, now_ns: u64) -> bool {
+        self.by_node.iter().any(|node| node.is_silent(now_ns))
+    }
+
     /// Closes the idle TCP connections to all nodes.
     pub(crate) fn close_tcp(&self) {
         for node in self.by_node.iter() {

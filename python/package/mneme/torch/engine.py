@@ -192,9 +192,14 @@ def _with_learned_weights(
     outputs = look_up(uses, plain, like, at_nodes, **options)
     for at in learned:
         feature, rows = features[at], outputs[at]
-        if padding := uses[feature.source].padding:
-            is_padding = torch.from_numpy(np.isin(feature.ids, padding))
-            rows = rows.masked_fill(is_padding.to(rows.device)[:, None], 0)
+        is_left_out = np.isin(feature.ids, uses[feature.source].padding or [])
+        if feature.offsets is not None and len(feature.offsets) > feature.bags:
+            is_left_out[feature.offsets[feature.bags] :] = True
+        if is_left_out.any():
+            # The row and the weight of such an id may both be NaN.
+            mask, weights = torch.from_numpy(is_left_out).to(rows.device), feature.weights.flatten()
+            rows = rows.masked_fill(mask[:, None], 0)
+            feature = feature._replace(weights=weights.to(rows.device).masked_fill(mask, 0))
         index = torch.arange(len(rows), device=rows.device)
         outputs[at] = pool_feature(Pulled(rows, index, None), feature)
     return [own.to(like.dtype) for own in outputs]
