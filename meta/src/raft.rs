@@ -79,6 +79,9 @@ pub fn config() -> Arc<Config> {
         election_timeout_max: LEAD_LEASE.as_millis() as u64,
         // A restarted leader is a follower, and needs a pre-vote like any other.
         enable_leader_restore: Some(false),
+        // A follower may be started from an old copy of its file. Its leader would otherwise
+        // repeat the same entries without end, and the follower would never catch up.
+        allow_log_reversion: Some(true),
         removed_leader_step_down: StepDownPolicy::After(0),
         install_snapshot_timeout: INSTALL_SNAPSHOT_MS,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(limit!(SNAPSHOT_EVERY_ENTRIES)),

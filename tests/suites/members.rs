@@ -168,6 +168,28 @@ fn a_minority_answers_no_command() {
 
 /// The three members of `mneme dev` find each other again after a restart on other ports.
 #[test]
+fn a_follower_that_starts_from_an_old_copy_of_its_file_catches_up() {
+    let mut group = Group::start();
+    let client = connect_with(group.config(), |config| config.deadline = limits::SOON);
+    let leader = group.leader();
+    let (follower, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let file = group.path(&format!("m{follower}/catalogue.redb"));
+    group.member(follower).kill();
+    let old = std::fs::read(&file).expect("its file");
+    group.start_member(follower);
+    // Without the third member, each change needs the follower.
+    group.member(third).kill();
+    let _ = Rows::create(&client, hashed("before", 1, sgd(1.0)));
+    group.start_member(third);
+    group.member(follower).kill();
+    std::fs::write(&file, old).expect("its file");
+    group.start_member(follower);
+    group.member(third).kill();
+    let _ = Rows::create(&client, hashed("after", 1, sgd(1.0)));
+    client.table("before").expect("the table is kept");
+}
+
+#[test]
 fn dev_has_three_members() {
     let mut dev = Dev::start_with(&["--members", "3", "--memory", "dram:256MiB"]);
     let votes = |dev: &Fleet| {

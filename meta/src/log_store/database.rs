@@ -19,6 +19,7 @@
 //! The types are those of [`records`](crate::records). Every commit is one fsync. redb locks the
 //! file, so a second process is refused.
 
+use std::io::ErrorKind::{InvalidData, UnexpectedEof};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -106,7 +107,18 @@ pub enum StoreOpenError {
         /// What is wrong.
         source: FormatError,
     },
-    /// The embedded store (redb) returned an error.
+    /// The file is cut short or overwritten.
+    #[error(
+        "{path} is damaged ({source}): move its directory aside, start the member with --join, \
+         and run `mneme meta add`. Without other members, see `mneme catalogue rebuild --help`"
+    )]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// The store's error.
+        source: Box<redb::Error>,
+    },
+    /// The embedded store (redb) returned another error.
     #[error("{path}: {source}")]
     Database {
         /// The file.
@@ -118,9 +130,13 @@ pub enum StoreOpenError {
 
 impl StoreOpenError {
     fn database(path: &Path, source: impl Into<redb::Error>) -> Self {
-        Self::Database {
-            path: path.to_owned(),
-            source: Box::new(source.into()),
+        let (path, source) = (path.to_owned(), Box::new(source.into()));
+        match &*source {
+            redb::Error::Corrupted(_) => Self::Damaged { path, source },
+            redb::Error::Io(error) if matches!(error.kind(), InvalidData | UnexpectedEof) => {
+                Self::Damaged { path, source }
+            }
+            _ => Self::Database { path, source },
         }
     }
 }
@@ -502,5 +518,19 @@ mod tests {
         let error = CatalogueStore::open(dir.path(), 1).unwrap_err();
         let named = format!("of catalogue format {}", CATALOGUE_VERSION + 1);
         assert!(error.to_string().contains(&named), "{error}");
+    }
+
+    #[test]
+    fn a_file_that_is_cut_short_or_overwritten_is_refused_with_advice_and_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(CatalogueStore::open(dir.path(), 1).unwrap());
+        let path = dir.path().join(FILE_NAME);
+        let whole = std::fs::read(&path).unwrap();
+        for damaged in [&whole[..100], &whole[..4096], &[7; 8192]] {
+            std::fs::write(&path, damaged).unwrap();
+            let error = CatalogueStore::open(dir.path(), 1).unwrap_err().to_string();
+            assert!(error.contains("mneme meta add"), "{error}");
+            assert!(std::fs::read(&path).unwrap() == damaged);
+        }
     }
 }

@@ -230,19 +230,20 @@ def test_a_refused_call_has_no_latency(client, tables):
     assert pulls["calls"] == sum(count for _, count in pulls["latencies_ns"]) + 1
 
 
-def test_a_refusal_reads_only_the_keys_of_one_table(client, tables):
+def test_a_refusal_reads_only_the_keys_of_one_table(own_cluster):
     """To touch those of all tables took longer than all the rest of it."""
-    keys = dict.fromkeys(tables, (1,))
-    unreadable = {**keys, tables[1]: object(), tables[2]: object()}
 
     def is_refused(keys):
         return "is overloaded" in str(error_of(client.pull_many, keys, deadline=HOPELESS))
 
     def are_both_refused():
         refusal(lambda deadline: client.pull_many(keys, deadline=deadline))
-        return is_refused(keys) and is_refused(unreadable)
+        return is_refused(keys) and is_refused({**keys, second: object()})
 
-    assert any(are_both_refused() for _ in range(20))
+    with mneme.connect(own_cluster.config, path="tcp") as client:
+        first, second = (client.create_table(name, dim=1, shards=1) for name in "ab")
+        keys = {first: [1], second: [1]}
+        assert any(are_both_refused() for _ in range(20))
 
 
 def test_the_gate_reads_no_keys_that_can_be_read_only_once(tables):
